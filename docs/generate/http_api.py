@@ -31,7 +31,7 @@ from raftcache.server.http.problems import REQUEST_PROBLEMS, TYPE_PREFIX
 _INTRODUCTION: Final = """
 # HTTP API
 
-This page describes every endpoint of the HTTP API, with the default limits. Each node also serves
+This page describes the endpoints of the HTTP API, with the default limits. Each node also serves
 an OpenAPI 3.1 document with its own limits at `/openapi.json`, and an interactive reference at
 `/docs`. For an introduction, see
 [Read and write keys](../develop/http.md).
@@ -48,8 +48,8 @@ an OpenAPI 3.1 document with its own limits at `/openapi.json`, and an interacti
 - **Caching.** Every response has `Cache-Control`, which is `no-store` with two exceptions. A proxy
   may store a key's value, but must revalidate it (`no-cache`). A browser may store the script and
   style sheet of `/docs`.
-- **Speed.** `GET`, `PUT`, `DELETE`, `incr` and `/v1/batch/get` are fastest with only the
-  [common parameters](../development/benchmarking.md#benchmark-a-running-cluster).
+- **Speed.** Requests for one key and batches of up to 16 KB
+  [cost the least CPU time](benchmarks.md#http-operations).
 - **Authentication.** If the cluster requires it, use Basic authentication, the bearer token
   `USER:PASSWORD`, or a client certificate. Each endpoint lists the ACL rule that the user needs.
   See [TLS and authentication](../operate/tls.md).
@@ -141,6 +141,8 @@ _TOOL_SCHEMAS: Final = (
     *("Backup", "FrozenGroup", "SavedUser", "RestoreTarget", "NodeCapacity", "RestoreResponse"),
 )
 """Schemas of the dashboard and the backup commands, which the page leaves to ``/openapi.json``."""
+_TOOL_SECTION: Final = "backup"
+"""The section whose endpoints the page only lists, for the same reason."""
 _BASE_SCHEMAS: Final = {"PrefixUsage": "UsageFigures"}
 """Schemas that have all fields of another."""
 _PARAMETER_COLUMNS: Final = ("Parameter", "In", "Type", "Description")
@@ -166,15 +168,22 @@ def render() -> str:
             operation = path[endpoint.method.lower()]
             _check_documented(route, operation)
             operations.append((route, endpoint, operation))
-    parameters = shared_rows(row for *_, operation in operations for row in _parameters(operation))
-    headers = shared_rows(row for *_, operation in operations for row in _headers(operation))
+    described = [each for *_, each in operations if each["tags"] != [_TOOL_SECTION]]
+    parameters = shared_rows(row for operation in described for row in _parameters(operation))
+    headers = shared_rows(row for operation in described for row in _headers(operation))
     sections: dict[str, list[str]] = {tag: [] for tag in _SECTIONS}
     index: dict[str, list[tuple[str, str]]] = {tag: [] for tag in _SECTIONS}
     for route, endpoint, operation in operations:
         (tag,) = operation["tags"]
+        if tag == _TOOL_SECTION:
+            summary = f"{operation['summary']}. ACL rule: `+{endpoint.acl_command}`."
+            sections[tag].append(f"- `{route}`: {summary}")
+            continue
         anchor = re.sub(r"[^\w -]", "", operation["summary"]).lower().replace(" ", "-")
         index[tag].append((f"[`{route}`](#{anchor})", operation["summary"]))
         sections[tag].append(_operation(route, endpoint, operation, parameters, headers))
+    listing = "\n".join(sections[_TOOL_SECTION])
+    sections[_TOOL_SECTION] = ["`/docs` and `/openapi.json` have their parameters.", listing]
     page = join(
         _INTRODUCTION,
         "## Endpoints",

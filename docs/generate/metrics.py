@@ -22,7 +22,7 @@ Most describe that node only, so scrape every node.
 
 A histogram has the usual `_bucket`, `_sum` and `_count` series. Latency buckets range from 100 µs
 to 5 s. Nodes also export the standard `process_*` and `python_info` metrics of the Prometheus
-client library.
+client library. Every `raftcache_group_*` metric has the label `group`.
 """
 _SECTIONS: Final = {
     "Node and cluster": "node|ready|problems|member|cluster|disk|log_",
@@ -78,8 +78,10 @@ def _row(family: Metric) -> tuple[str, str, str]:
     )
     # A family without samples has its labels only in a private attribute.
     labels = [*vars(family)["_labelnames"], *(x for each in family.samples for x in each.labels)]
-    text = prose(family.documentation)
-    if labels := list(dict.fromkeys(labels)):
+    implied = {"le", "group"} if family.name.startswith("raftcache_group_") else {"le"}
+    text = prose(family.documentation).removeprefix("Total number of ")  # as in every counter
+    text = text[0].upper() + text[1:]
+    if labels := [label for label in dict.fromkeys(labels) if label not in implied]:
         text += f" Label{'s' * (len(labels) > 1)}: {codes(labels)}."
     name = family.name + _SUFFIXES.get(family.type, "")
     return f"`{name}`", "gauge" if family.type == "info" else family.type, text

@@ -3,18 +3,18 @@
 from collections import defaultdict
 from typing import Final
 
-from docs.generate.markdown import codes, join, table, wrap
+from docs.generate.markdown import Row, codes, join, table, wrap
 from docs.generate.missing import require
 from raftcache.compat.redis.commands.spec import CommandSpec
 from raftcache.compat.redis.server.commands.admin.unsupported import UNSUPPORTED_REASONS
 from raftcache.compat.redis.server.dispatch import TABLE
-from raftcache.server.acl.categories import CATEGORIES
 
 _INTRODUCTION: Final = (
-    "This page lists the {count} Redis commands that raftcache implements, with their subcommands,"
-    " options and ACL categories. For their syntax, see the command references of"
+    "This page lists the {count} Redis commands that raftcache implements, with their subcommands"
+    " and options. For their syntax, see the command references of"
     " [Redis](https://redis.io/docs/latest/commands/) and [Valkey](https://valkey.io/commands/)."
     " For guarantees and limits, see [Differences from Redis](redis-compatibility.md)."
+    " `ACL CAT` lists the commands of each ACL category."
 )
 _GROUPS: Final = {
     "string": ("String", "strings-bitmaps-and-hyperloglogs"),
@@ -44,7 +44,7 @@ _REJECTED_COMMANDS: Final = ("shutdown",)
 
 def render() -> str:
     """Return the Markdown of the page."""
-    rows: dict[str, list[tuple[str, str, str, str]]] = {group: [] for group in _GROUPS}
+    rows: dict[str, list[Row]] = {group: [] for group in _GROUPS}
     commands = [x for x in TABLE.values() if x.name not in _REJECTED_COMMANDS]
     for command in sorted(commands, key=lambda command: command.name):
         require(
@@ -62,7 +62,7 @@ def render() -> str:
         join(
             f"## {title}",
             f"See also the [differences from Redis](redis-compatibility.md#{anchor}).",
-            table(("Command", "Summary", "Subcommands and options", "ACL categories"), rows[group]),
+            table(("Command", "Summary", "Subcommands and options"), rows[group]),
         )
         for group, (title, anchor) in _GROUPS.items()
     )
@@ -70,17 +70,10 @@ def render() -> str:
     return join("# Redis commands", introduction, *sections, _unsupported())
 
 
-def _row(command: CommandSpec) -> tuple[str, str, str, str]:
+def _row(command: CommandSpec) -> Row:
     subcommands = [x for x in sorted(command.subcommands) if f"{command.name}|{x}" not in _REJECTED]
     arguments = dict.fromkeys([*map(str.upper, subcommands), *command.options.split()])
-    found = command.categories(command.name)
-    categories = codes((f"@{name}" for name in CATEGORIES if name in found), " ")
-    return (
-        f"`{command.name.upper()}`",
-        command.summary,
-        codes(arguments, " "),
-        "Depends on the subcommand" if subcommands else categories,
-    )
+    return f"`{command.name.upper()}`", command.summary, codes(arguments, " ")
 
 
 def _unsupported() -> str:
