@@ -131,7 +131,7 @@ format: $(call with,dev) ## Format the code and apply automatic lint fixes
 	@$(BIN)/ruff format .
 	@$(BIN)/clang-format -i $(C_FILES)
 
-bench: $(call with,dev) ## Run the benchmarks and write docs/reference/benchmarks.md (about 35 minutes)
+bench: $(call with,dev) ## Run the benchmarks and write docs/reference/benchmarks.md (about 40 minutes)
 	@$(BIN)/python benchmarks/publish.py $(BENCH_FLAGS)
 
 # uv is installed directly, because the old constraints may conflict with a changed requirement.

@@ -1,6 +1,6 @@
 """Compare the memory, restart and full copy of many small keys with Valkey's.
 
-    python benchmarks/small_keys.py [--keys 2000000] [--rounds 1]
+    python benchmarks/small_keys.py [--keys 2000000] [--rounds 3]
 
 Keys have 20 bytes and a TTL, and arrive in random order. Values have 50 bytes. raftcache has three
 nodes, and Valkey a primary and a replica with uncompressed RDB files. Times are CPU seconds.
@@ -15,6 +15,7 @@ import argparse
 import random
 import re
 import shutil
+import socket
 import sys
 import tempfile
 from contextlib import ExitStack
@@ -22,6 +23,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import redis
+from measuring import labels
 from measuring.machine import cpu_seconds, settle
 from measuring.prerequisites import program
 from measuring.stats import BenchmarkError, Runs, print_tables
@@ -30,6 +32,8 @@ from measuring.systems import DEFAULTS, spawn, wait_for
 from raftcache.testing.local_cluster import LocalCluster, is_ready
 from raftcache.testing.ports import HOST, free_ports
 
+KEYS = 2_000_000
+ROUNDS = 3
 KEY_BYTES = 20
 VALUE = random.Random(1).randbytes(50)
 TTL_S = 86_400
@@ -45,11 +49,19 @@ def key_of(number: int) -> bytes:
 
 
 def fill(client: redis.Redis, keys: int) -> None:
-    for first in range(0, keys, PIPELINE):
-        pipeline = client.pipeline(transaction=False)
-        for number in range(first, min(keys, first + PIPELINE)):
-            pipeline.set(key_of(number), VALUE, ex=TTL_S)
-        pipeline.execute()
+    """Encode the requests here, because redis-py would take longer than either server."""
+    request = b"*5\r\n$3\r\nSET\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n$2\r\nEX\r\n$%d\r\n%b\r\n"
+    ttl = b"%d" % TTL_S
+    address = client.get_connection_kwargs()
+    with socket.create_connection((address["host"], address["port"]), TIMEOUT_S) as connection:
+        replies = connection.makefile("rb")
+        for first in range(0, keys, PIPELINE):
+            names = [key_of(number) for number in range(first, min(keys, first + PIPELINE))]
+            fields = ((KEY_BYTES, name, len(VALUE), VALUE, len(ttl), ttl) for name in names)
+            connection.sendall(b"".join(request % each for each in fields))
+            for _ in names:
+                if (reply := replies.readline()) != b"+OK\r\n":
+                    raise BenchmarkError(f"a write failed: {reply!r}")
 
 
 def anonymous_bytes(pid: int) -> int:
@@ -134,18 +146,25 @@ def measure_valkey(stack: ExitStack, keys: int) -> tuple[float, ...]:
     return bytes_per_key(replica, keys, added_bytes), restart_s, restart_s, copy_s
 
 
+def measure(keys: int, rounds: int) -> Runs:
+    """Return the runs, with one workload for each of ``FIGURES``."""
+    systems = {labels.RAFTCACHE: measure_raftcache, labels.VALKEY: measure_valkey}
+    runs: Runs = {figure: {name: [] for name in systems} for figure in FIGURES}
+    for number in range(rounds):
+        for name, measure_system in systems.items():
+            print(f"  round {number + 1} of {rounds}: {name}", file=sys.stderr, flush=True)
+            with ExitStack() as stack:
+                for figure, value in zip(FIGURES, measure_system(stack, keys), strict=True):
+                    runs[figure][name].append({"value": value})
+    return runs
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--keys", type=int, default=2_000_000)
-    parser.add_argument("--rounds", type=int, default=1)
+    parser.add_argument("--keys", type=int, default=KEYS)
+    parser.add_argument("--rounds", type=int, default=ROUNDS)
     options = parser.parse_args()
-    runs: Runs = {figure: {} for figure in FIGURES}
-    for number in range(options.rounds):
-        for name, measure in ("raftcache", measure_raftcache), ("Valkey", measure_valkey):
-            print(f"  round {number + 1} of {options.rounds}: {name}", file=sys.stderr, flush=True)
-            with ExitStack() as stack:
-                for figure, value in zip(FIGURES, measure(stack, options.keys), strict=True):
-                    runs[figure].setdefault(name, []).append({"value": value})
+    runs = measure(options.keys, options.rounds)
     return print_tables(runs, ratios=True, value=f"{options.keys:,} keys")
 
 

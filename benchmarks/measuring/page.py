@@ -33,7 +33,7 @@ README_END = "<!-- end: written by `make bench` -->\n"
 SECTIONS = (
     *("throughput", "moderate", "latency", "delay", "full-cache", "commands", "large-values"),
     *("operations", "client", "queues", "near-cache", "failover", "overload", "payload", "memory"),
-    "scale-out",
+    *("small-keys", "scale-out"),
 )
 MAX_BUSY_SHARE = 0.05
 """Maximum fraction of the CPU capacity that other processes may use during a benchmark section.
@@ -228,6 +228,14 @@ _TEXTS = {
         *Resident* is the growth of the process, *charged* is what counts toward the capacity, and
         *Valkey* is the growth of its `used_memory`. The Raft log is
         [not included](../operate/sizing.md#memory)."""),
+    "small-keys": ("Restart and full copy", """Each server holds {keys:,} keys of {key_bytes} bytes,
+        with a TTL and {value_bytes}-byte values, in {rounds} rounds. Times are CPU time, and a
+        ratio below 1 means that raftcache needs less. Valkey has one replica, uncompressed RDB
+        files and no append-only file. A *full copy* counts all servers while an empty replica
+        receives the data and writes it to disk. That replica is then killed, and its *restart*
+        counts until it is ready. *Bytes per key* is its resident memory beyond that of an empty
+        server, without the keys and values. A restart *with a log* follows the fill directly, and
+        is compared with the same restart of Valkey."""),
 }  # fmt: skip
 """The heading and the first paragraph of each section, with fields for its parameters."""
 _OVERLOAD_CLIENTS = (
@@ -349,6 +357,8 @@ class Page:
                     metric_table(runs, "payload_percent", "Payload in %"),
                     metric_table(peers, "setting_percent", "`maxmemory` or `-m` in %"),
                 ]
+            case "small-keys":
+                return [metric_table(runs, "value", "Cost", ratios=True)]
             case "scale-out":
                 loads, held = _split(runs, labels.KEYS_HELD)
                 rates = metric_table(loads, "ops_per_s", "Throughput")

@@ -1,7 +1,7 @@
 """The measurements of ``publish.py``: one function per section, which calls a benchmark script.
 
 Each function takes ``quick``, which selects one short round. It returns the runs and the parameters
-that the page states. Together, the full runs must take less than 35 minutes on 2 cores.
+that the page states. Together, the full runs must take less than 40 minutes on 2 cores.
 """
 
 import json
@@ -21,6 +21,7 @@ import payload
 import pytest
 import python_client
 import scale_out
+import small_keys
 
 from measuring.load import RETRIES, TIMEOUT_S
 from measuring.prerequisites import program, run, version_of
@@ -92,6 +93,12 @@ def measure_memory(quick: bool) -> Measured:
     return memory.measure(SHAPES, megabytes), {"megabytes": megabytes}
 
 
+def measure_small_keys(quick: bool) -> Measured:
+    rounds, keys = (1, 200_000) if quick else (small_keys.ROUNDS, small_keys.KEYS)
+    sizes = {"key_bytes": small_keys.KEY_BYTES, "value_bytes": len(small_keys.VALUE)}
+    return small_keys.measure(keys, rounds), {"rounds": rounds, "keys": keys, **sizes}
+
+
 def measure_payload(quick: bool) -> Measured:
     gigabytes = 1
     data_sets = ["mixed"] if quick else [*payload.WORKLOADS]
@@ -115,6 +122,7 @@ SECTIONS: dict[str, Callable[[bool], Measured]] = {
     "failover": measure_failover,
     "overload": measure_overload,
     "memory": measure_memory,
+    "small-keys": measure_small_keys,
     "payload": measure_payload,
     "scale-out": measure_scale_out,
 }

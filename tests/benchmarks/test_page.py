@@ -79,6 +79,15 @@ def test_operations_show_the_cost_of_etcd_divided_by_ours() -> None:
     assert "| List (Range) | 400 | 100 | 0.250 |" in page.Page(results).text
 
 
+def test_small_keys_show_our_cost_divided_by_that_of_valkey() -> None:
+    results = results_with_failover()
+    runs = {"Restart in s": {labels.RAFTCACHE: [{"value": 3.0}], labels.VALKEY: [{"value": 2.0}]}}
+    parameters = dict.fromkeys(("rounds", "keys", "key_bytes", "value_bytes"), 1)
+    section = {"runs": runs, "parameters": parameters}
+    results["sections"]["small-keys"] = results["sections"]["failover"] | section
+    assert "| Restart in s | 3.00 | 2.00 | 1.50 |" in page.Page(results).text
+
+
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
