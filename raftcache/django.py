@@ -88,6 +88,29 @@ def _has_session(*names: str) -> bool:
     return any(name.startswith(_SESSIONS) for name in names)
 
 
+def _inspect(namespace: Namespace[Any], name: str) -> tuple[int, bool]:
+    """Return a key's raftcache version or 0, and whether it is current, without unpickling it."""
+    view = view_of(namespace)
+    if (entry := run(view.read(view.name(name)))) is None:
+        return 0, False
+    stored = Tagged.unpack(entry.value)
+    return entry.version, stored is not None and run(stored.is_current(view, {}))
+
+
+def _add(namespace: Namespace[Any], name: str, value: Any, ttl: float) -> bool:
+    """Store a value if the key is missing, or was invalidated by tag."""
+    if namespace.add(name, value, ttl=ttl):
+        return True
+    version, is_current = _inspect(namespace, name)
+    if is_current or not version:
+        return False
+    try:
+        namespace.set(name, value, ttl=ttl, if_version=version)
+    except Conflict:
+        return False
+    return True
+
+
 def _in_thread(name: str) -> Callable[..., Awaitable[Any]]:
     """Return the ``async`` form of a method. Pickling can run queries, so it needs a thread."""
 
@@ -108,8 +131,8 @@ class Cache(BaseCache):  # type: ignore[misc]
     - `incr_version`, and `incr` beyond 64-bit integers, can raise `Conflict` like
       `Namespace.update`.
     - `get_or_set` has the guarantees of `Namespace.get_or_compute`, with the default lease. It
-      also takes `tags`, and `add_tags` and `invalidate_tags` are those of `Namespace`. After an
-      invalidation by tag, reading the value is a miss, but its key exists until it is replaced.
+      also takes `tags`, and `add_tags` and `invalidate_tags` are those of `Namespace`. A value
+      that was invalidated by tag counts as missing, except in the result of `delete`.
     - `set_many` is not atomic. If only some of the values cannot be stored, it deletes and returns
       their keys.
     - `clear` deletes the keys with this cache's `KEY_PREFIX`, in all versions, except for sessions
@@ -270,7 +293,7 @@ class Cache(BaseCache):  # type: ignore[misc]
             return not self.has_key(key, version)
         name = self._key(key, version)
         try:
-            return self._for_fill(name).add(name, value, ttl=ttl)
+            return _add(self._for_fill(name), name, value, ttl)
         except Error as error:
             self._check_fill(error, name)
             return False
@@ -293,7 +316,9 @@ class Cache(BaseCache):  # type: ignore[misc]
 
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         if ttl := self.get_backend_timeout(timeout):
-            return self.namespace.expire(self._key(key, version), ttl) is not None
+            name = self._key(key, version)
+            _, is_current = _inspect(self.namespace, name)
+            return is_current and self.namespace.expire(name, ttl) is not None
         return self.delete(key, version)
 
     def delete(self, key: Any, version: int | None = None) -> bool:
@@ -302,11 +327,12 @@ class Cache(BaseCache):  # type: ignore[misc]
     def has_key(self, key: Any, version: int | None = None) -> bool:
         name = self._key(key, version)
         try:
-            return self._for_read(name).exists(name)
+            _, is_current = _inspect(self._for_read(name), name)
         except Unavailable:
             if _has_session(name):
                 raise
             return False
+        return is_current
 
     def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
         name = self._key(key, version)
@@ -335,7 +361,7 @@ class Cache(BaseCache):  # type: ignore[misc]
         def move(tx: Transaction[Any]) -> bool:
             value = tx.get(old, _MISSING)
             tx.delete(old)  # even a missing key may have a computation in progress
-            if value is _MISSING:
+            if value is _MISSING or not self._current({old: value}):
                 return False
             if ttl := self.get_backend_timeout():
                 tx.set(new, value, ttl=ttl)

@@ -320,3 +320,17 @@ def test_incr_and_incr_version_keep_tags(cache: Cache) -> None:
     assert cache.get("n", version=2) is None
     with pytest.raises(ValueError, match="not found"):
         cache.incr("n", version=2)
+
+
+def test_value_invalidated_by_tag_counts_as_missing(cache: Cache, method: Any) -> None:
+    cache.get_or_set("k", "old", tags=[cache.key_prefix])
+    assert method("has_key")("k") and method("touch")("k") and not method("add")("k", "new")
+    cache.invalidate_tags(cache.key_prefix)
+    assert not method("has_key")("k") and not method("touch")("k")
+    with pytest.raises(ValueError, match="not found"):
+        method("incr_version")("k")
+
+    cache.get_or_set("k", "old", tags=[cache.key_prefix])
+    cache.invalidate_tags(cache.key_prefix)
+    assert method("add")("k", "new") and not method("add")("k", "newer")
+    assert cache.get("k") == "new"
