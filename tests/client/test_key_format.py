@@ -206,3 +206,17 @@ def test_identity_is_not_a_key() -> None:
     ):
         assert key_of("{a}")(value) is None
     assert key_of(lambda a, b: f"k:{a}")([object()]) is None
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_key_of_two_templates_belongs_to_the_more_specific(order: int) -> None:
+    def function(name: str = "") -> None: ...
+
+    templates = [("", "[u]:{name}"), ("[u]:", "{name}:posts"), ("", "[u]:count")]
+    cached = [Client().namespace(prefix).cached(x)(function) for prefix, x in templates[::order]]
+    profile, posts, count = cached[::order]
+    twin = Client().cached("[u]:{name}")(function)
+
+    assert (posts.key("ann"), count.key()) == ("ann:posts", "[u]:count")
+    assert profile.key("ann:posts") is profile.key("count") is None
+    assert profile.key("ann:other") == twin.key("ann:other") == "[u]:ann:other"

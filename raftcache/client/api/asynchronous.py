@@ -8,7 +8,7 @@ from typing import Any, Concatenate, Self, Unpack, overload
 from raftcache.client.api import caching
 from raftcache.client.api import tags as tagging
 from raftcache.client.api.caching import CachedFunction
-from raftcache.client.api.codecs import CodecLike, to_bytes
+from raftcache.client.api.codecs import CodecLike, for_results, to_bytes
 from raftcache.client.api.locks import AsyncLock
 from raftcache.client.api.operations import Operations
 from raftcache.client.api.tags import Tag, Tags
@@ -118,14 +118,16 @@ class AsyncNamespace[V](Operations[V]):
 
         Returns:
             The value. A result that the codec rejects or changes is returned as it is, and is not
-            stored. A stored value that cannot be decoded is replaced. Without a codec, a `str`
-            becomes `bytes`, as with `set` and `get`.
+            stored. A stored value that cannot be decoded, or lacks a field of its model, is
+            replaced. Without a codec, a `str` becomes `bytes`, as with `set` and `get`.
 
         Raises:
             InvalidRequest: `refresh` is not shorter than the TTL, or there are over 500 `tags`.
             WrongType: The key holds a collection.
         """
         keys = self._keys.narrow("", codec, ttl, compress)
+        if (stricter := for_results(keys.format[0])) is not None:
+            keys = keys.narrow(codec=stricter)
         texts = (
             []
             if type(tags) is tuple and not tags
@@ -149,8 +151,9 @@ class AsyncNamespace[V](Operations[V]):
         Both clients can decorate `def` and `async def` functions, and methods. Each call uses
         `get_or_compute`, which describes `ttl`, `refresh`, `lease` and `compress`.
 
-        If a field of the key has no stable text, or the codec rejects or changes the result, a
-        call returns the function's result without storing it. This is logged once per function.
+        If a field of the key has no stable text, the key belongs to another cached function, or the
+        codec rejects or changes the result, a call returns the function's result without storing
+        it. This is logged once per function.
 
         Args:
             key: A format string with the function's parameters, such as `"user:{self.id}:{year}"`,

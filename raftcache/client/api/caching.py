@@ -81,7 +81,10 @@ MIN_POLL_INTERVAL_S: Final = 0.02
 MAX_POLL_INTERVAL_S: Final = 0.25
 """Time after which a waiting process checks whether the refresh lease has ended."""
 _UNUSABLE: Final = object()
-_NO_KEY: Final = "the key has no stable text; use a field such as {user.id}"
+_NO_KEY: Final = (
+    "the key has no stable text, or belongs to another cached function; use a field such as"
+    " {user.id}, and a prefix for each function"
+)
 _NO_TAGS: Final = (
     "the tags cannot be computed; a template's field must be a single value, so use a function for"
     f" a collection, with at most {tagging.MAX_TAGS} tags"
@@ -494,7 +497,8 @@ class CachedFunction[**P, R]:
         """Return the key of the result for these arguments, without the namespace's prefix.
 
         Returns:
-            None if a field has no stable text, so that the result is never stored.
+            None if a field has no stable text, or the key belongs to another cached function. The
+            result is then never stored.
         """
         return self._key_format.key(self._bound + args, kwargs)
 
@@ -573,6 +577,7 @@ def decorator[**P, R](
             raise TypeError('cached needs a key and a function: use @cached("report:{year}").')
         scope = sys._getframe(1).f_locals  # noqa: SLF001 - documented by Python
         key_format = KeyFormat(key, function, scope)
+        key_format.register(keys.prefix)
         declared = result_type_of(function, scope)
 
         def return_types() -> list[Any]:

@@ -104,11 +104,47 @@ class _ModelCodec:
 
     def dumps(self, value: Any) -> Any:
         reject_iterators(value)
+        return self._encode(value)
+
+    def _encode(self, value: Any) -> Any:
         by_alias = not self._options
         return self._adapter.dump_json(value, by_alias=by_alias, round_trip=True, warnings="error")
 
     def loads(self, data: bytes) -> Any:
         return self._adapter.validate_json(data, **self._options)
+
+    def loads_result(self, data: bytes) -> Any:
+        """Like ``loads``, but reject a result that was stored before its type gained a field."""
+        value = self.loads(data)
+        if self._has_defaults and (encoded := self._encode(value)) != data:
+            _reject_missing_fields(data, encoded, json.loads)
+        return value
+
+    @functools.cached_property
+    def _has_defaults(self) -> bool:
+        return "'type': 'default'" in repr(dict(self._adapter.core_schema))
+
+
+def _loads_msgspec_result(codec: Any, kind: Any, data: bytes) -> Any:
+    value = codec.loads(data, type=kind)
+    if (encoded := codec.dumps(value)) != data:
+        _reject_missing_fields(data, encoded, codec.loads)
+    return value
+
+
+def _reject_missing_fields(stored: bytes, encoded: bytes, parse: Callable[[bytes], Any]) -> None:
+    """Raise if ``encoded``, the new encoding of a stored value, has fields that it lacked."""
+    # The same bytes in another order come from a set.
+    if _has_more_fields(parse(encoded), parse(stored)) and sorted(encoded) != sorted(stored):
+        raise ValueError("The value was stored before its type gained a field.")
+
+
+def _has_more_fields(new: Any, old: Any) -> bool:
+    if type(new) is type(old) is dict:
+        return any(name not in old or _has_more_fields(new[name], old[name]) for name in new)
+    if type(new) is type(old) is list:
+        return len(new) > len(old) or any(map(_has_more_fields, new, old))
+    return False
 
 
 class _Checked:
@@ -167,7 +203,8 @@ class Declared:
 
     @functools.cached_property
     def loads(self) -> Any:
-        return self._select().loads
+        codec = self._select()
+        return codec.loads_result if type(codec) is _ModelCodec else codec.loads
 
     def _select(self) -> Any:
         codec = self._codec
@@ -177,15 +214,19 @@ class Declared:
             return SimpleNamespace(dumps=str.encode, loads=bytes.decode)
         library = "" if codec is None else str(getattr(codec.loads, "__module__", ""))
         if library.startswith("msgspec") and has_model(kind):
-            return SimpleNamespace(
-                dumps=codec.dumps, loads=functools.partial(codec.loads, type=kind)
-            )
+            loads = functools.partial(_loads_msgspec_result, codec, kind)
+            return SimpleNamespace(dumps=codec.dumps, loads=loads)
         is_typed = Any not in types and bytes not in types
         if (codec is None and is_typed) or (library == "json" and has_model(kind)):
             # Pydantic may be missing, or may not support the type.
             with contextlib.suppress(ImportError, TypeError, RuntimeError, NameError):
                 return _codec_of_type(kind)
         return _Untyped(may_be_bytes=not is_typed) if codec is None else codec
+
+
+def for_results(codec: Any) -> Any:
+    """Return the codec that replaces ``codec`` in ``get_or_compute``, if any."""
+    return Declared(codec, list) if type(codec) is _Checked else None
 
 
 class Compressing:

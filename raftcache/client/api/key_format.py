@@ -17,10 +17,15 @@ key's *variants*, because an ID often reaches a reader as ``"7"`` and a writer a
   noon in Phoenix.
 - A format spec never merges unequal values, such as 1.001 and 1.002 in ``{price:.2f}``.
 - The end of a long key is replaced by a digest.
+
+Two templates can produce the same key, as ``user:{name}`` and ``user:{name}:posts`` do. Among the
+cached functions of a process, only the template with the most literal text may use such a key.
 """
 
 import _string  # type: ignore[import-not-found]
+import fnmatch
 import functools
+import glob
 import hashlib
 import inspect
 import itertools
@@ -35,6 +40,7 @@ from pathlib import PurePath
 from types import BuiltinFunctionType, NoneType
 from typing import Any, Final
 from uuid import UUID
+from weakref import WeakSet
 from zoneinfo import ZoneInfo
 
 from raftcache.client.api.codecs import to_bytes
@@ -65,6 +71,8 @@ _is_identifier: Final = re.compile(r"[\w .:+/@-]*").fullmatch
 """Excludes the text of a model, whose contents must not appear in a key."""
 _has_surrogate: Final = re.compile("[\ud800-\udfff]").search
 _has_address: Final = re.compile(r" at 0x[\da-fA-F]{6,}>").search
+_templates: Final[WeakSet[KeyFormat]] = WeakSet()
+"""The key templates of this process's cached functions."""
 
 
 def _digest(data: Key) -> str:
@@ -299,6 +307,33 @@ class KeyFormat:
                 )
         if self._fields:
             self._fields[-1].is_last = True
+        self._namespace = ""
+        self.literals: list[str] = []
+        self._rivals: WeakSet[KeyFormat] | None = None
+        """The templates that take precedence if they can produce the same key."""
+
+    def register(self, namespace: bytes) -> None:
+        """Compare a template, within its namespace's prefix, with those of other functions."""
+        if self._function is not None:
+            return
+        self._namespace = namespace.decode("utf-8", "surrogateescape")
+        self.literals = [self._namespace + self._prefix, *(x.suffix for x in self._fields)]
+        _templates.add(self)
+        for other in [*_templates]:
+            self.yield_to(other)
+            other.yield_to(self)
+
+    def yield_to(self, other: KeyFormat) -> None:
+        ours, theirs = self.literals, other.literals
+        starts_alike = ours[0].startswith(theirs[0]) or theirs[0].startswith(ours[0])
+        ends_alike = ours[-1].endswith(theirs[-1]) or theirs[-1].endswith(ours[-1])
+        is_longer = len("".join(ours)) > len("".join(theirs))
+        if starts_alike and ends_alike and ours != theirs and not is_longer:
+            self._rivals = WeakSet([*(self._rivals or ()), other])
+
+    @functools.cached_property
+    def can_produce(self) -> Callable[[str], object]:
+        return re.compile(fnmatch.translate("*".join(map(glob.escape, self.literals)))).match
 
     def has_field(self, field: str) -> bool:
         """Return whether a replacement field, such as ``user.id``, starts with a parameter."""
@@ -325,13 +360,17 @@ class KeyFormat:
         return bound.arguments
 
     def key(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Key | None:
-        """Return the key of a call, or None if it has no stable text."""
+        """Return the key of a call, or None if it has no stable text or belongs to a rival."""
         arguments = self.bind(args, kwargs) if self._function is None else {}
         key: Any = self._prefix
         for field in self._fields:
             if (text := field.format(field.value(arguments))) is None:
                 return None
             key += text
+        if self._rivals is not None:
+            for rival in self._rivals:
+                if rival.can_produce(self._namespace + key):
+                    return None
         if self._function is not None:
             key = self.call(self._function, args, kwargs)
             if _has_address(to_bytes(key, "key").decode("latin-1")):
