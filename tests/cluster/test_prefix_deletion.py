@@ -10,6 +10,7 @@ from raftcache.cache.ops import (
     DeleteMany,
     DeletionAttempt,
     Get,
+    Idempotent,
     Result,
     Set,
     Status,
@@ -87,6 +88,14 @@ def test_earlier_attempt_spares_keys_written_after_the_repeat(stage: Stage, dele
     stage.cluster.network.heal()
     assert stage.result(first) is not Status.OK
     assert existing(stage, other) == KEYS + OTHERS
+
+
+def test_repeat_does_not_succeed_without_room_for_its_record() -> None:
+    stage = Stage(durable=False, groups=1, max_idempotency_keys=1)
+    stage.batch([Idempotent(b"plain", 0, Set(KEYS[0], b"v"))])
+    repeat = start(stage, "n1", DeletionAttempt(b"name", 1))[1]
+    assert stage.result(repeat) is Status.SESSIONS_FULL
+    assert existing(stage, "n1") == KEYS[:1]
 
 
 def test_repeat_supersedes_only_earlier_attempts_of_its_own_deletion(stage: Stage) -> None:

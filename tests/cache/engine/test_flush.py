@@ -54,3 +54,11 @@ def test_flush_moves_many_locks_in_steps() -> None:
     sizes = list[int]()
     Meter(lambda: sizes.append(len(machine.cache))).run(apply_ops, machine, FLUSH)
     assert len(set(sizes)) > 3
+
+
+def test_fencing_token_increases_after_a_flush_of_locks() -> None:
+    machine = with_locks()
+    before = machine.cache.table.version
+    apply_ops(machine, Clear(), Set(LOCKS[0], b"next holder"))
+    assert len(machine.cache.table) == 1
+    assert machine.cache.table.get(LOCKS[0]).version > before
