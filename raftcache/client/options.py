@@ -18,6 +18,8 @@ type Duration = float | timedelta
 type _TlsContext = ssl.SSLContext
 type _Cache = Cache[Any, Any]
 DEFAULT_URL: Final = "http://127.0.0.1:8001"
+MAX_DURATION_S: Final = 2**53 // 1000
+"""The longest TTL that a node accepts."""
 DEFAULT_TIMEOUT_S: Final = 10.0
 """Long enough for a write that waits behind a command for all of ``max_command_time``."""
 DEFAULT_MAX_CONNECTIONS: Final = 64
@@ -56,7 +58,11 @@ def seconds(duration: Duration, name: str, *, allow_zero: bool = False) -> float
 def milliseconds(duration: Duration, name: str = "ttl") -> int:
     """Return a positive ``duration`` in milliseconds, at least 1, or 0 if it is infinite."""
     value = seconds(duration, name)
-    return 0 if value == math.inf else round(value * 1000) or 1
+    if value <= MAX_DURATION_S:
+        return round(value * 1000) or 1
+    if value == math.inf:
+        return 0
+    raise InvalidRequest(f"{name} must be at most {MAX_DURATION_S} seconds, not {duration!r}.")
 
 
 def integer(value: int, name: str, minimum: int = -(2**63)) -> int:

@@ -241,6 +241,8 @@ def test_invalid_arguments_are_rejected_before_sending(dead_url: str) -> None:
         client.cached("report:{year}")(lambda month: "")
     with pytest.raises(TypeError, match="pasword"):
         Client(pasword="x")  # type: ignore[call-arg]
+    with pytest.raises(raftcache.InvalidRequest, match="ttl must be at most 9007199254740 seconds"):
+        client.set("k", "v", ttl=1e30)
     for call in (lambda: client.get(""), lambda: client.set("k", "v", ttl=0)):
         with pytest.raises(raftcache.InvalidRequest):
             call()

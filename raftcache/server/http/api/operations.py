@@ -338,7 +338,8 @@ def _set(operation: SetOperation, limits: Limits) -> Item:
     if len(value) > limits.max_value_bytes:
         raise ProblemError(
             ProblemType.VALUE_TOO_LARGE,
-            f"The value has {len(value)} bytes; the limit is {limits.max_value_bytes}.",
+            f"The value has {len(value)} bytes; the limit is {limits.max_value_bytes}"
+            " (max_value_bytes).",
         )
     ttl_ms = _ttl_ms(operation)
     if ttl_ms and operation.keep_ttl:
