@@ -216,6 +216,7 @@ async def test_batch_with_oversized_key_or_value_is_rejected_entirely(http: Runn
     response = await batch(http, [{"op": "set", "key": "k", "value": value}])
     assert (response.code, response.problem) == (413, "value-too-large")
     assert response.json()["detail"].startswith("Operation 0:")
+    assert "max_value_bytes" in response.json()["detail"]
     assert http.service.batches == []
 
 

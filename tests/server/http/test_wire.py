@@ -25,6 +25,7 @@ async def test_oversized_content_length_is_rejected_before_body(http: RunningSer
     wire = await http.connect()
     wire.send(request("PUT", "/v1/keys/k", None, {"Content-Length": str(LIMIT + 1)}))
     response = await wire.read_response()
+    assert "max_value_bytes" in response.json()["detail"]
     assert (response.code, response.problem) == (413, "value-too-large")
     assert response.headers["connection"] == "close"
     wire.close()
