@@ -102,6 +102,20 @@ def test_loaded_index_equals_a_sorted_list(order: str, count: int) -> None:
     assert_same_expirations(native, model)
 
 
+@pytest.mark.parametrize("prefix", [b"", b"user:", b"{tag}" * 8, b"x" * 245])
+@pytest.mark.parametrize("deadline_step", [0, 1, 2**30])
+def test_full_pages_sort_by_deadline_and_key(prefix: bytes, deadline_step: int) -> None:
+    rng = Random(1)
+    native, model = core.Table("lru", Ghosts()), DictTable()
+    for number in range(2500):
+        key = prefix + bytes(rng.choices(b"\0a\xff", k=rng.randrange(12)))
+        entry = Entry(b"", 1, 1 + deadline_step * (number // 5 + rng.choice((0, 0, 400))))
+        native.store(key, entry, False, False)
+        model.add(key, entry, False)
+    assert_indexed(native)
+    assert_same_expirations(native, model)
+
+
 @pytest.mark.parametrize("policy", ["lru", "s3fifo"])
 def test_frame_is_the_messagepack_form_of_the_columns(policy: str) -> None:
     rng = Random(1)
