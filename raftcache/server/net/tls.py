@@ -460,6 +460,8 @@ class TlsTransport(asyncio.Transport, asyncio.BufferedProtocol):
             return
         if plain := b"".join(chunks):
             self._connection.data_received(plain)
+        else:
+            self._connection.on_partial_record(len(data))
         if ended:
             self._socket.pause_reading()  # otherwise further input would accumulate
             self.eof_received()
