@@ -3,8 +3,8 @@
 It covers partial requests, queued transactions, watched keys, in-flight requests and unread
 replies. Three kinds of memory have a ``MemoryQueue``, in which clients wait for it:
 
-- ``requests``: input, which waits in the client's socket. Most of the pool must remain for the
-  copies that writes need on their way (see ``routing.large_writes``).
+- ``requests``: input, which waits in the client's socket. Writes are copied on their way. Large
+  ones reserve memory for that (see ``routing.large_writes``), and others count ``COPIES`` times.
 - ``responses``: HTTP bodies and long ``MGET`` replies, from before they are built until sent.
 - ``output``: the copies in write buffers and in the kernel's send queues. A reply that waits for it
   still shares its values with the cache.
@@ -47,10 +47,12 @@ ACCOUNTING_BYTES: Final = 8 * 1024
 """Granularity of memory accounting, which is too slow per request. Smaller amounts count as 0."""
 QUEUE_SHARE: Final = 3 / 8
 """The limit of each ``MemoryQueue``, relative to the pool."""
+COPIES: Final = 8
+"""A leader holds about 5 copies of a write, and receives the writes of other nodes too."""
 STALLED_DIVISOR: Final = 4
 """While others wait, stalled clients may keep this fraction of a queue's limit."""
 CROWDED_DIVISOR: Final = 4
-"""The node is crowded above this fraction of the pool."""
+"""The node is crowded above this fraction of the pool, or while ``requests`` is over its limit."""
 SHARE_DIVISOR: Final = 8
 """Gives the sum of all shares."""
 MIN_SHARE_BYTES: Final = 2048
@@ -62,7 +64,8 @@ MIN_PIPELINE_READS: Final = 16
 PIPELINE_DIVISOR: Final = 4
 """A pipeline gets this fraction of the free memory for replies. Both must match ``dispatch.c``."""
 TICK_S: Final = 0.5
-STALL_TICKS: Final = 2
+STALL_TICKS: Final = 4
+"""Outlasts a busy client's pauses, but leaves the requests that wait half of their timeout."""
 MAX_WORK_TICKS: Final = 60
 """Replaces ``STALL_TICKS`` while the node works on the client's request."""
 POLL_S: Final = 0.02
@@ -205,6 +208,7 @@ class ClientMemoryBudget:
         while self._connection_bytes > self._limit:
             self.evict(self._ranking[0].client)
         crowded = self._connection_bytes > self.max_bytes // CROWDED_DIVISOR
+        crowded = crowded or self.requests.held_bytes > self.requests.limit
         if crowded != self.crowded:
             self.crowded = crowded
             for listener in self.on_crowded:
@@ -257,7 +261,8 @@ class ClientMemoryBudget:
             client.throttle_reading(False)
             return
         held_bytes = min(size, client.account.used_bytes)
-        self.requests.hold(client, held_bytes)
+        is_unreserved = client.pending_operations or (client.awaits_reply and size < LARGE_BYTES)
+        self.requests.hold(client, held_bytes * COPIES if is_unreserved else held_bytes)
         client.throttle_reading(not self.requests.admit(client, size - held_bytes))
         is_few = len(self.requests.held) <= FULL_BUFFERS
         if (size if is_few else held_bytes) >= LARGE_BYTES:

@@ -214,7 +214,7 @@ def test_large_reads_wait_while_unread_copies_fill_the_budget(line: str, size: i
     assert not any(hog.closed for hog in hogs)
     stage.until(lambda: any(hog.closed for hog in hogs))
     stage.wait(6.0)
-    assert memory.used_bytes < 1.5 * LIMIT
+    assert stage.node(node).client_memory.copied_bytes < LIMIT
     assert len(small.call(line)) > len(VALUE)
 
 

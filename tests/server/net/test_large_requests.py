@@ -3,15 +3,17 @@
 import json
 from collections.abc import Callable
 from typing import Any, Final
-from unittest.mock import patch
+from unittest.mock import MagicMock, patch
 
 import pytest
 
 from jepsen_like.simulation import cluster
 from jepsen_like.simulation.cluster import HTTP_PORT, REQUEST_TIMEOUT_S, RESP_PORT
 from raftcache.runtime.callbacks import for_each
+from raftcache.runtime.tls import RECORD_BYTES
 from raftcache.server.net.limits import SMALL_BYTES
 from raftcache.server.net.memory_budget import STALL_TICKS, TICK_S
+from raftcache.server.net.tls import TlsTransport
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client, front_end
 from tests.support.resp.wire import command
@@ -161,6 +163,65 @@ def test_burst_of_medium_writes_beyond_the_pool_succeeds(
         if written == len(clients) * depth:
             break
     assert all(client.data.count(SUCCESS[port]) == depth for client in clients)
+
+
+@pytest.mark.parametrize(("port", "native"), [*((x, True) for x in WRITE), (RESP_PORT, False)])
+def test_medium_writes_in_flight_leave_memory_for_their_copies(
+    server: ServedNode, port: int, native: bool
+) -> None:
+    clients = connect(server, port, 60, native)
+    for client in clients:
+        client.unsent = WRITE[port](bytes(50_000))
+    read_sockets(server, clients)
+    assert 0 < 50_000 * sum(not client.unsent for client in clients) <= POOL // 12
+
+
+def use_tls(client: Sender) -> list[int]:
+    """Pass the input on in whole records, without encryption. Return the size of each read."""
+    reads = []
+    record = bytearray()
+
+    def decrypt(data: bytes, chunks: list[bytes]) -> None:
+        reads.append(len(data))
+        record.extend(data)
+        whole = len(record) - (len(record) % RECORD_BYTES if client.unsent else 0)
+        chunks.append(record.take_bytes(whole))
+
+    client._connection = layer = TlsTransport(MagicMock(), client._connection)
+    layer._open = True
+    layer._decrypt = decrypt
+    return reads
+
+
+@pytest.mark.parametrize("port", WRITE)
+def test_tls_clients_are_paused_within_a_record(server: ServedNode, port: int) -> None:
+    clients = connect(server, port, 30)
+    reads = [use_tls(client) for client in clients]
+    rest = WRITE[port](bytes(200_000))
+    for _ in range(3):
+        for client in clients:
+            client.unsent += rest[: 3 * RECORD_BYTES]
+        rest = rest[3 * RECORD_BYTES :]
+        read_sockets(server, clients)
+    assert any(client.paused for client in clients)
+    assert max(each.count(1) for each in reads) <= 3
+
+
+@pytest.mark.parametrize("port", WRITE)
+def test_part_of_a_tls_record_is_progress(server: ServedNode, port: int) -> None:
+    slow = [start(server, RESP_PORT, WRITE[RESP_PORT](VALUE)) for _ in range(2)]
+    for _ in range(900_000 // SMALL_BYTES):
+        for each in slow:
+            each.step()
+    for each in slow:
+        use_tls(each)
+    waiting = start(server, port, WRITE[port](VALUE))
+    for _ in range(3 * STALL_TICKS):
+        for each in slow:
+            each.send(b"\0")
+        server.wait(TICK_S)
+    assert waiting.paused
+    assert not any(each.data or each.closed for each in slow)
 
 
 @pytest.mark.parametrize("port", WRITE)
