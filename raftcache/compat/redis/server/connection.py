@@ -95,7 +95,6 @@ MAX_BATCH_OPERATIONS: Final = 4096
 """Number of operations at which a batch of pipelined commands is considered full."""
 MAX_BATCH_EDITS: Final = 16
 """Limits the commands with ``CommandSpec.edits``, which can stall a group on large values."""
-POOL_POLL_S: Final = 0.01
 REJECTIONS: Final = {
     DisconnectReason.TOO_MANY_CLIENTS: ErrorReply(TooManyClientsError()),
     DisconnectReason.MEMORY_LIMIT: error(f"ERR {EVICTION_MESSAGE}"),
@@ -321,6 +320,8 @@ class Connection(ClientConnection):
         self._scan_reply: Reply[Sequence[Result]] | None = None
         """Resumes the command that waits for a ``Scan``, if any."""
         self.allowance: ReplyAllowance | None = None
+        self.http_client: ClientConnection | None = None
+        """The client of ``/v1/commands``, which keeps one place in the queue for reply memory."""
         self._muted = False
         """Whether ``CLIENT REPLY`` suppresses the reply to the most recently dispatched command."""
         self._fastpath_activity = 0
@@ -800,6 +801,8 @@ class Connection(ClientConnection):
         else:
             self._replies = [b"" if self._muted else reply]
         self._finish(())
+        if self in self._budget.responses.held:
+            self.account.report()  # the next client's turn may have come
 
     # -- the steps of a multi-step command, which ``Session`` documents
 
@@ -855,18 +858,8 @@ class Connection(ClientConnection):
                 self._maybe_applied = True
                 self._context = self._context.shielded()
         await self.session.next_tick()
-        if reads and self.session.working_bytes:
-            await self._wait_for_pool()
         self._set_next_deadline(results)
         return results
-
-    async def _wait_for_pool(self) -> None:
-        """Delay a command that collects a large reply, for up to ``max_extension_s``."""
-        deadline = self.now() + self._backend.limits.max_extension_s
-        while self.throttled and self.now() < deadline:
-            await self.sleep(POOL_POLL_S)
-        if self.transport is None:
-            raise _Disconnected
 
     def _abandon_scan(self) -> None:
         """End a lost client's wait for a ``Scan`` at once, to free the keys collected so far."""

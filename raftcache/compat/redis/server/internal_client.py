@@ -36,6 +36,7 @@ class InternalClient(asyncio.Transport):
         self._closed = asyncio.get_running_loop().create_future()
         self._connection = connection = server.connection()
         connection.allowance = self._allowance
+        connection.http_client = client
         connection.connection_made(self)
         connection.identity.adopt(client.identity)
         connection.fastpath_eligible = False

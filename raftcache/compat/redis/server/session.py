@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.msgpack import decode
 
-from raftcache.cache.errors import LimitError
 from raftcache.cache.keyspace.ring import Arc
 from raftcache.cache.ops import Atomic, Packed, Read, Result, Write
 from raftcache.cluster.batches import FinishCallback
@@ -297,21 +296,17 @@ class Session:
         if self.connection is not None and self.working_bytes >= ACCOUNTING_BYTES:
             self.connection.account.report()
 
-    def charge_reply(self, size: int) -> None:
-        """Like ``charge``, but raise ``LimitError`` instead of evicting the client."""
-        memory = self.backend.context.clients.memory
-        if self.connection is not None and not memory.has_space(self.connection, size):
-            raise LimitError(
-                f"ERR the reply does not fit into max_memory_clients ({memory.max_bytes} bytes);"
-                " request fewer keys at a time"
-            )
-        self.charge(size)
+    async def reserve_reply(self, size: int, on_wait: Callable[[], object] | None = None) -> None:
+        """Wait until the command may copy ``size`` more bytes into its reply.
 
-    async def reserve_reply(self, size: int) -> None:
-        """Wait until the command may copy ``size`` more bytes into its reply."""
+        ``on_wait`` is called first if they do not fit at once.
+        """
         if self.connection is not None and size >= ACCOUNTING_BYTES:
             turn: Reply[None] = Reply()
-            self.connection.account.request_turn(size, partial(self.backend.call_soon, turn))
+            client = self.connection.http_client or self.connection
+            client.account.request_turn(size, partial(self.backend.call_soon, turn))
+            if on_wait is not None and client in client.account.budget.responses.waiting:
+                on_wait()
             await turn
             await self.restart_timeout()
 

@@ -7,6 +7,8 @@ import pytest
 from raftcache.compat.redis.server.session import Session
 from raftcache.server.net.connection import ClientConnection
 from raftcache.server.net.memory_budget import ClientMemoryBudget
+from tests.support.acl.simulated_client import OK, Client, set_user
+from tests.support.cluster.stage import Stage
 from tests.support.resp.server import Served
 from tests.support.resp.wire import command
 
@@ -121,6 +123,25 @@ async def test_concurrent_long_mgets_wait_their_turn(
     replies = await asyncio.gather(*[wire.call("MGET", *keys) for wire in wires])
     assert {reply[:99] for reply in replies if reply != expected} == set()
     assert memory.evicted == 0 and not memory.responses.waiting
+
+
+@pytest.mark.parametrize("rule", ["~*", "~0*"])
+@pytest.mark.parametrize("command", ["KEYS *", "SCAN 0 COUNT 10000"])
+def test_concurrent_listings_wait_their_turn(command: str, rule: str) -> None:
+    limits = dict.fromkeys(("max_batch_bytes", "max_response_bytes"), 1_000_000)
+    limits |= {"max_memory": 64 * 2**20, "max_memory_clients": 4 * 2**20}
+    stage = Stage(size=3, groups=4, durable=False, **limits)
+    assert Client(stage).call("MSET " + " ".join(f"{n:02000} x" for n in range(400))) == OK
+    set_user(stage, "ann", f"+@all {rule}")
+    clients = [Client(stage, user="ann") for _ in range(30)]
+    expected = clients[0].call(command)
+    assert len(clients) * len(expected) > 2 * 4 * 2**20
+    started = stage.scheduler.now
+    for client in clients:
+        client.send(command)
+    replies = [client.reply() for client in clients]
+    assert {reply[:99] for reply in replies if reply != expected} == set()
+    assert stage.scheduler.now - started < 2
 
 
 @pytest.mark.parametrize("departs", [False, True])

@@ -12,7 +12,7 @@ records this restriction, because the client may continue on another connection:
 the number of groups when the iteration began, instead of 0.
 """
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -38,6 +38,7 @@ from raftcache.compat.redis.server.replies import (
     integer,
 )
 from raftcache.compat.redis.server.session import Session
+from raftcache.server.net.memory_budget import ACCOUNTING_BYTES
 from raftcache.server.net.scan import VisibleScan
 
 _command = partial(CommandSpec, "generic")
@@ -59,12 +60,34 @@ class KeyList:
         self._session = session
         self.chunks: list[bytes] = []
         self.count = self.size = 0
+        self._encoded_bytes = self._reserved_bytes = 0
+
+    async def read(self, read_page: Callable[[], Awaitable[Result]], held_bytes: int = 0) -> Result:
+        """Return a page once the reply may grow by its keys, and by ``held_bytes`` of others.
+
+        A page that must wait is dropped and read again. Otherwise, the pages of the waiting clients
+        would postpone the reads of those for which they wait (see ``client_memory``).
+        """
+        pages: list[Result] = []
+        while not pages:
+            pages.append(await read_page())
+            size = self._encoded_bytes + held_bytes + len(pages[0].value or b"")
+            pool_bytes = self._session.backend.context.clients.memory.max_bytes
+            if 2 * size > pool_bytes:  # the reply will be a copy of the chunks
+                raise LimitError(
+                    f"ERR the reply does not fit into max_memory_clients ({pool_bytes} bytes);"
+                    " request fewer keys at a time"
+                )
+            if (growth := size - self._reserved_bytes) >= ACCOUNTING_BYTES:
+                self._reserved_bytes = size
+                await self._session.reserve_reply(growth, on_wait=pages.clear)
+        return pages[0]
 
     def add(self, names: list[bytes]) -> None:
         self.chunks.append(b"".join(map(bulk, names)))
         self.count += len(names)
         self.size += sum(map(len, names))
-        self._session.charge_reply(2 * len(self.chunks[-1]))  # the reply will be a copy
+        self._encoded_bytes += len(self.chunks[-1])
 
     def check_size(self) -> None:
         if self.count > 1 and self.size > (limit := self._session.limits.max_response_bytes):
@@ -109,12 +132,17 @@ def _arc_at(session: Session, point: int) -> Arc:
     return max(arc for arc in session.backend.topology.slots.arcs if arc[0] <= point)
 
 
+async def _read_in(session: Session, op: Scan, arc: Arc) -> Result:
+    """Return a page, or ``ARC_SPLIT``. No variable may retain it during the next step."""
+    (result,) = await session.submit_to_arcs(op, (arc,), halve=False)
+    return checked_or_split(result)
+
+
 async def _read_at(session: Session, op: Scan, point: int) -> Result:
     """Run ``op`` in the group that owns ``point``."""
     while True:
-        (result,) = await session.submit_to_arcs(op, (_arc_at(session, point),), halve=False)
-        if result != ARC_SPLIT:
-            return checked(result)
+        if (result := await _read_in(session, op, _arc_at(session, point))) != ARC_SPLIT:
+            return result
 
 
 def checked_or_split(result: Result) -> Result:
@@ -162,14 +190,15 @@ async def _scan(
     while point < POINTS and found.count < op.count and not must_end():
         keep_scanning = session.user.unrestricted
         if not keep_scanning:
-            visible = await _visible_page(session, op, point, op.count - found.count)
+            visible = await _visible_page(session, op, point, found)
             found.add(visible.names if can_match else [])
             op = replace(op, cursor=visible.position)
             steps += 1
         while keep_scanning:
-            page = ScanPage(await _read_at(session, op, point))
+            page = ScanPage(await found.read(partial(_read_at, session, op, point)))
             found.add(visible_names(session, page.decode_keys()) if can_match else [])
             op = replace(op, cursor=page.cursor)
+            del page
             steps += 1
             # Without a filter, a short page means that the step examined expired or long keys.
             more = op.pattern is None and not op.kind and can_match and found.count < op.count
@@ -185,15 +214,14 @@ async def _scan(
     return b"".join((b"*2\r\n", bulk(b"%d" % cursor), *found.as_array()))
 
 
-async def _visible_page(session: Session, op: Scan, point: int, limit: int) -> VisibleScan:
-    """Scan one group for up to ``limit`` keys, skipping the keys that the user's ACL rules hide."""
+async def _visible_page(session: Session, op: Scan, point: int, found: KeyList) -> VisibleScan:
+    """Scan one group for the keys that ``found`` lacks, skipping those that ACL rules hide."""
+    limit = op.count - found.count
     examined = MAX_STEPS * min(op.count, MAX_COUNT)
     page = VisibleScan(session.user, op.database, op.cursor, min(limit, MAX_COUNT), examined)
     while True:
-        charged = page.size
-        if page.add(await _read_at(session, op, point)):
+        if page.add(await found.read(partial(_read_at, session, op, point), page.size)):
             return page
-        session.charge_reply(page.size - charged)
         op = replace(op, cursor=page.position, count=min(2 * op.count, MAX_COUNT))
 
 
@@ -214,17 +242,13 @@ async def _collect_keys(
     found = KeyList(session)
     scan = FullScan(Scan(0, PAGE_SIZE, pattern, slot, session.database), arcs)
     for op, arc in scan:
-        found.add((await _next_names(session, scan, op, arc))[: limit - found.count])
+        keys = scan.advance(await found.read(partial(_read_in, session, op, arc)))
+        found.add(visible_names(session, keys)[: limit - found.count])
+        del keys
         found.check_size()
         if found.count >= limit:
             break
     return found
-
-
-async def _next_names(session: Session, scan: FullScan, op: Scan, arc: Arc) -> list[bytes]:
-    """Run a step of ``scan``. No variable may retain its uncharged result during the next step."""
-    (result,) = await session.submit_to_arcs(op, (arc,), halve=False)
-    return visible_names(session, scan.advance(checked_or_split(result)))
 
 
 @_command("keys", 2, "readonly", acl="+dangerous", summary="Returns the keys that match a pattern.")
@@ -246,8 +270,7 @@ async def delete_all(session: Session, arc: Arc, database: int) -> None:
     """Delete all keys of ``database`` in one arc, key by key."""
     scan = FullScan(Scan(0, PAGE_SIZE, database=database, max_bytes=MAX_CHUNK_BYTES), (arc,))
     for op, part in scan:
-        (page,) = await session.submit_to_arcs(op, (part,), halve=False)
-        keys = scan.advance(checked_or_split(page))
+        keys = scan.advance(await _read_in(session, op, part))
         for start in range(0, len(keys), CHUNK_KEYS):
             deletions = [Delete(key) for key in keys[start : start + CHUNK_KEYS]]
             for result in await session.submit(deletions):
@@ -261,7 +284,7 @@ async def count_in_slot(session: Session, slot: int) -> bytes:
     total = 0
     scan = FullScan(first, [_arc_at(session, POINT_OF_SLOT[slot])])
     for op, arc in scan:
-        total += len(await _next_names(session, scan, op, arc))
+        total += len(visible_names(session, scan.advance(await _read_in(session, op, arc))))
     return integer(total)
 
 

@@ -15,6 +15,7 @@ from raftcache.cluster.slots import SlotMap
 from raftcache.compat.redis.server.commands.keyspace.scan import POSITION_BITS, _scan
 from raftcache.config.limits import Limits
 from raftcache.server.acl.user import DEFAULT_USER
+from raftcache.server.net.memory_budget import ClientMemoryBudget
 from tests.support.resp.server import Served
 from tests.support.resp.wire import Wire, command, strings
 
@@ -171,7 +172,7 @@ async def test_scan_returns_early_after_delay(queued: float, reading: float) -> 
     backend: Any = SimpleNamespace(now=lambda: clock[0], limits=Limits())
     backend.topology = SimpleNamespace(slots=SlotMap(2))
     session: Any = SimpleNamespace(backend=backend, user=DEFAULT_USER, database=0, limits=Limits())
-    session.charge_reply = lambda size: None
+    backend.context = SimpleNamespace(clients=SimpleNamespace(memory=ClientMemoryBudget()))
     session.timeout_s = Limits().default_timeout
     session.connection = SimpleNamespace(arrival=SimpleNamespace(since=1.0))
 
