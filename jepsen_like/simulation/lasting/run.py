@@ -45,7 +45,6 @@ from jepsen_like.simulation.workloads.target import SimTarget
 from raftcache.cluster.control.health import DEGRADED_S
 from raftcache.cluster.problems import StopVerdict
 from raftcache.config import Settings
-from raftcache.raft.replication.lag import MAX_LAG_S
 
 SERVICE_S: Final = 5.0
 """Expected time until service resumes, in addition to three election timeouts."""
@@ -114,12 +113,13 @@ class _Target(SimTarget):
 
 
 def _not_ready_reason(cluster: Cluster, name: str) -> str | None:
-    if name not in cluster.nodes:
-        return "it is down"
-    reason = cluster.nodes[name].not_ready_reason()
-    # Two such syncs exceed the permitted lag. Readiness would let a rollout stop the next node.
-    cannot_keep_up = 2 * cluster.disks[name].sync_seconds[1] > MAX_LAG_S
-    return None if cannot_keep_up and f"{reason}".startswith("restoring redundancy") else reason
+    return cluster.nodes[name].not_ready_reason() if name in cluster.nodes else "it is down"
+
+
+def _lags(cluster: Cluster, name: str) -> bool:
+    """Return whether a leader has a replica on ``name`` that is too far behind."""
+    groups = (each.raft for node in cluster.nodes.values() for each in node.replicas.values())
+    return any(x.is_leader and name in x.followers and x.replication.lags(name) for x in groups)
 
 
 class LastingRun:
@@ -172,6 +172,7 @@ class LastingRun:
         self._succeeded_at: dict[Probe, float] = {}
         """The start of each probe's latest successful attempt."""
         self._leaders: dict[int, tuple[int, str | None]] = {}
+        self._lagged_at: dict[str, float] = {}
         self._stopped = False
         self._stopped_node: str | None = None
         """The node that the cluster has permitted to stop."""
@@ -417,12 +418,22 @@ class LastingRun:
     def _observe(self) -> None:
         cluster = self.cluster
         for name in self._target.nodes:
-            if reason := _not_ready_reason(cluster, name):
+            reason = _not_ready_reason(cluster, name)
+            if reason and not self._must_stay_unready(name, reason):
                 self._symptom("node not ready", f"{name}: {reason}")
             if name not in cluster.member_list():
                 self._violation("healthy node removed", f"{name} is not a member")
         if self._stopped_node is None:  # only service is promised after a second loss
             self._observe_groups()
+
+    def _must_stay_unready(self, name: str, reason: str) -> bool:
+        """A restarted node whose slow disk makes it lag must not let a rollout continue."""
+        if self._options.lasting != "slow-disk" or not reason.startswith("restoring redundancy"):
+            return False
+        now = self.scheduler.now
+        if _lags(self.cluster, name):
+            self._lagged_at[name] = now
+        return now < self._lagged_at.get(name, -inf) + DETECTION_S
 
     def _observe_groups(self) -> None:
         cluster = self.cluster
