@@ -6,6 +6,8 @@ from typing import Any
 import msgspec
 import pytest
 
+from raftcache.cache.keyspace.table import REMOVAL_BUCKETS
+from raftcache.native import core
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
 from tests.formats import __main__ as generator
 from tests.formats import definitions
@@ -29,6 +31,10 @@ def test_constants_are_unchanged(version: int) -> None:
             if own_name in new:
                 new[name] = new[own_name]
     assert {name: new.get(name, value) for name, value in old.items()} == old, ADVICE
+
+
+def test_recorded_removal_buckets_are_those_of_the_table() -> None:
+    assert core.set_knob("removal_cells", REMOVAL_BUCKETS) == REMOVAL_BUCKETS
 
 
 @each_version

@@ -16,7 +16,7 @@ from raftcache.native import core
 
 MAX_KEY_BYTES: Final = 65_535
 REMOVAL_BUCKETS: Final = 4096
-"""Number of hash buckets in ``Table.removals``."""
+"""Number of hash buckets in ``Table.removals``: C's ``REMOVAL_CELLS``, as part of the format."""
 HASH_BITS: Final = 28
 """Bits of a key's hash in its rank. With the database, they fill 32 bits."""
 

@@ -5,6 +5,10 @@ group has room while its entries are below its budget, or its condemned entries 
 Writes in flight count toward both. Once a write finds no room, eviction *lags* until a *quantum*
 is free. Deletions and pinned entries have no growth, so they wait only behind their own pipeline.
 
+Growth is relative to the applied state. An overwrite behind a deletion or flush in flight therefore
+counts too little, and the group can exceed its room by the entries then in flight. That cannot
+accumulate, because it has no room until the excess is evicted.
+
 After a budget reduction, a *ceiling* takes the place of the budget. It falls by half of the evicted
 bytes, so writes continue, and cannot keep the group from reaching its budget. Another group may be
 waiting for that memory, and has no room meanwhile (see ``DemandTracker.holds_all``).

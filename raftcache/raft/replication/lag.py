@@ -2,6 +2,9 @@
 
 A follower's *lag* is the age of the oldest committed entry that it has not acknowledged. A number
 of entries would say little, because an entry can have a few bytes or many megabytes.
+
+``RaftGroup.lag`` is another quantity: the *apply lag*, or the entries that a replica has yet to
+apply. A follower counts toward a majority however large that is.
 """
 
 from collections import deque
