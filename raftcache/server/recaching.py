@@ -19,6 +19,6 @@ def is_stale(flags: int) -> bool:
 def flags_of(result: Result) -> int:
     """Return the flags that the client stored, without any marker."""
     flags = result.flags
-    if flags < STALE:
+    if flags <= MAX_FLAGS:
         return flags
-    return flags - STALE if flags < PLACEHOLDER else 0
+    return flags - STALE if is_stale(flags) else 0

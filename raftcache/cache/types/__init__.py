@@ -7,6 +7,5 @@
 - ``allowance``: limits their elapsed time and temporary memory.
 - ``runs``: iteration and sorting during which a command can be suspended.
 - ``member_map``: the layout of hashes and sets in that container.
-- ``integers``: integers stored as strings.
 - ``hashing``: the key hash that all replicas share.
 """

@@ -6,9 +6,9 @@ from typing import Final
 
 from raftcache.cache.types.btree import Element, Elements, walk
 from raftcache.cache.types.collection import Collection
-from raftcache.cache.types.integers import parse_integer
 from raftcache.cache.types.member_map import MemberMap
 from raftcache.cache.types.meter import charge
+from raftcache.native import core
 
 MAX_INTSET_ENTRIES: Final = 512
 """Redis's ``set-max-intset-entries``."""
@@ -16,7 +16,7 @@ MAX_INTSET_ENTRIES: Final = 512
 
 def _number_key(member: bytes) -> bytes | None:
     """Return the sortable key for ``Set.numbers``, or None if ``member`` is not an integer."""
-    number = parse_integer(member)
+    number = core.parse_integer(member)
     return None if number is None else (number + 2**63).to_bytes(8)
 
 

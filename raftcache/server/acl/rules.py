@@ -98,8 +98,8 @@ def with_rules(
 ) -> User:
     """Return a copy of ``user`` with ``rules`` applied, or raise ``RuleError``.
 
-    With ``confidential``, errors quote only permissions. Any other invalid rule may be a password
-    that lacks its ``>``, or the rest of one that contains a space.
+    With ``confidential``, as for a file, errors quote only permissions. Any other invalid rule may
+    be a password that lacks its ``>``, or the rest of one that contains a space.
     """
     hasher = hasher or PasswordHasher()
     if len(b" ".join(rules).split(None, MAX_RULES)) > MAX_RULES:
@@ -111,8 +111,9 @@ def with_rules(
             if confidential and rule[:1] not in b"+-~%&(":
                 raise RuleError(f"Error in rule {number} of the user: {error}") from None
             redacted = rule[:1] + b"..." if rule[:1] in b"><" else _redact(rule)
+            noun = "rule" if confidential else "ACL SETUSER modifier"
             raise RuleError(
-                f"Error in ACL SETUSER modifier '{redacted.decode(errors='replace')}': {error}"
+                f"Error in {noun} '{redacted.decode(errors='replace')}': {error}"
             ) from None
     if len(describe(user)) > MAX_USER_BYTES:
         raise RuleError(f"The rules of a user must not exceed {MAX_USER_BYTES} bytes")
@@ -345,8 +346,7 @@ def parse_file(
                 raise RuleError(f"Duplicate user '{args[1].decode(errors='replace')}' found")
             users[args[1]] = with_rules(User(args[1]), args[2:], confidential=True)
         except RuleError as error:
-            reason = str(error).replace("ACL SETUSER modifier", "rule")
-            raise RuleError(f"{path}:{number}: {reason}") from None
+            raise RuleError(f"{path}:{number}: {error}") from None
     return users
 
 

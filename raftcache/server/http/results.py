@@ -47,16 +47,15 @@ async def execute_batch(
     context: RequestContext,
     ops: Sequence[Read | Write],
     *,
-    atomic: bool = False,
     is_step: bool = False,
 ) -> list[Result]:
     """Execute ``ops`` like ``Service.batch``.
 
     Args:
-        is_step: The handler takes its turn later, with ``encoding_turn``. A wait between its steps
-            would use up their timeout.
+        is_step: The handler takes its turn later, with ``turn_of``. A wait between its steps would
+            use up their timeout.
     """
-    results = await server_of(request).service.batch(context, ops, atomic=atomic)
+    results = await server_of(request).service.batch(context, ops)
     retain(request[CALL], ops, results)
     connection = connection_of(request)
     if connection.account.unencoded_bytes and not is_step:
@@ -64,15 +63,8 @@ async def execute_batch(
     return results
 
 
-def encoding_turn(
-    request: web.Request, *, may_write: bool = True
-) -> AbstractAsyncContextManager[None]:
-    """Return the context in which a handler with several steps builds and returns its response."""
-    return turn_of(request[CALL], may_write=may_write)
-
-
 def turn_of(call: Call, *, may_write: bool) -> AbstractAsyncContextManager[None]:
-    """Like ``encoding_turn``, on either path."""
+    """Return the context in which a handler with several steps builds and returns its response."""
     if call.connection.account.unencoded_bytes < ACCOUNTING_BYTES:
         return call.connection.server.encode_lock
     return _large_turn(call, may_write)

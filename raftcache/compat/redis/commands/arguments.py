@@ -6,7 +6,6 @@ from typing import Final
 from raftcache.cache.databases import DATABASES
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import MAX_TTL_MS
-from raftcache.cache.types.integers import parse_integer
 from raftcache.native import core
 
 SYNTAX: Final = "ERR syntax error"
@@ -24,14 +23,14 @@ EXPIRIES: Final = {
 
 def integer_argument(text: bytes, message: str = NOT_INTEGER) -> int:
     """Parse a signed 64-bit integer, or raise ``RedisError`` with ``message``."""
-    number = parse_integer(text)
+    number = core.parse_integer(text)
     if number is None:
         raise RedisError(message)
     return number
 
 
 def integer_at_least(minimum: int, text: bytes, message: str) -> int:
-    number = parse_integer(text)
+    number = core.parse_integer(text)
     if number is None or number < minimum:
         raise RedisError(message)
     return number

@@ -9,7 +9,6 @@ from typing import Final
 
 from raftcache.cache.errors import LimitError, RedisError
 from raftcache.cache.keyspace.table import Edit
-from raftcache.cache.types.integers import parse_integer
 from raftcache.cache.types.meter import charge
 from raftcache.compat.redis.commands import Args, Keys, Reply, StringUpdate
 from raftcache.compat.redis.commands.arguments import SYNTAX, integer_argument
@@ -52,7 +51,7 @@ _OPERATIONS: Final = {
 def _parse_offset(text: bytes, size: int = 0) -> int:
     """Parse a bit offset. An offset such as ``#3`` is multiplied by the field width ``size``."""
     scaled = size > 0 and text[:1] == b"#"
-    offset = parse_integer(text[scaled:])
+    offset = core.parse_integer(text[scaled:])
     if offset is not None and scaled:
         offset *= size
     if offset is None or not 0 <= offset < MAX_BITS:
@@ -151,7 +150,7 @@ def _parse_fields(args: Sequence[bytes]) -> tuple[BitFieldOp, ...]:
 def _parse_type(text: bytes) -> tuple[bool, int]:
     """Parse a field type such as ``i16`` or ``u8``, and return its signedness and width in bits."""
     signed = text[:1] == b"i"
-    size = parse_integer(text[1:])
+    size = core.parse_integer(text[1:])
     if size is None or text[:1] not in (b"i", b"u") or not 1 <= size <= 63 + signed:
         raise RedisError(_INVALID_TYPE)
     return signed, size

@@ -14,7 +14,6 @@ from raftcache.cache.databases import PREFIXES
 from raftcache.cache.errors import ArityError, LimitError, RedisError
 from raftcache.cache.keyspace.glob import MAX_PATTERN_BYTES
 from raftcache.cache.ops import Execute, ExecuteMany, Get, Query, Result
-from raftcache.cache.types.integers import parse_integer
 from raftcache.compat.redis.commands.compiled import check_in_c, run_in_c
 from raftcache.compat.redis.commands.context import Args, Keys
 from raftcache.compat.redis.commands.plans import (
@@ -321,7 +320,7 @@ class CommandSpec:
             except RedisError:
                 return []
         if self.numkeys_at:
-            count = parse_integer(args[self.numkeys_at])
+            count = core.parse_integer(args[self.numkeys_at])
             return args[self.numkeys_at + 1 :][: max(0, count or 0)]
         if not first:
             return []

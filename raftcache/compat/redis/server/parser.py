@@ -9,9 +9,9 @@ a client uses memory only for the bytes that it has actually sent.
 import re
 from typing import Final
 
-from raftcache.cache.types.integers import parse_integer
 from raftcache.compat.redis.commands.spec import MAX_ELEMENT_ARGS
 from raftcache.compat.redis.server.replies import ProtocolError, RedisError
+from raftcache.native import core
 from raftcache.server.net import cross_protocol
 
 MAX_ARGUMENTS: Final = 8 * 1024 * 1024
@@ -206,7 +206,7 @@ class Parser:
                 self._check_header_length(offset, end, "mbulk")
                 return False
             self._offset = end + 2
-            count = parse_integer(data[offset + 1 : end])
+            count = core.parse_integer(data[offset + 1 : end])
             if count is None or count > MAX_ARGUMENTS:
                 raise ProtocolError("invalid multibulk length")
             if unauthenticated and count > MAX_UNAUTHENTICATED_ARGUMENTS:
@@ -278,7 +278,7 @@ class Parser:
         if line[:1] != b"$":
             got = (line or _CRLF)[:1].decode(errors="replace")
             raise ProtocolError(f"expected '$', got '{got}'")
-        length = parse_integer(line[1:])
+        length = core.parse_integer(line[1:])
         if length is None or length < 0 or self._size + length > MAX_REQUEST_BYTES:
             raise ProtocolError("invalid bulk length")
         if unauthenticated and length > MAX_UNAUTHENTICATED_BYTES:

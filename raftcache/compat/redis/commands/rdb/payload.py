@@ -4,7 +4,6 @@ import struct
 from typing import Final, NamedTuple
 
 from raftcache.cache.errors import LimitError, RedisError
-from raftcache.cache.types.integers import parse_integer
 from raftcache.cache.types.meter import charge
 from raftcache.compat.redis.commands.context import TEMPORARY_BYTES
 from raftcache.native import core
@@ -58,7 +57,7 @@ def string(text: bytes) -> bytes:
 
 def dump_string(value: bytes) -> tuple[bytes, bytes, bytes]:
     """Return a string's payload as header, body and footer, without copying the body."""
-    number = parse_integer(value)
+    number = core.parse_integer(value)
     for kind, codec in enumerate(_INTEGERS):
         if number is not None and -(1 << 8 * codec.size - 1) <= number < 1 << 8 * codec.size - 1:
             head = bytes([STRING, _IS_INTEGER + kind]) + codec.pack(number)

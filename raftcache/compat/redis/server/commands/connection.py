@@ -5,7 +5,6 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from raftcache.cache.types.integers import parse_integer
 from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.messages import Topic
 from raftcache.compat.redis.commands.arguments import (
@@ -45,6 +44,7 @@ from raftcache.compat.redis.server.replies import (
     verbatim,
 )
 from raftcache.compat.redis.server.session import Session
+from raftcache.native import core
 from raftcache.server.acl import LoginFailure, User
 from raftcache.server.acl.user import DEFAULT
 
@@ -210,7 +210,7 @@ def hello(session: Session, args: list[bytes]) -> Plan:
     rest = iter(args[2:])
     login = list[bytes]()
     if len(args) > 1:
-        requested = parse_integer(args[1])
+        requested = core.parse_integer(args[1])
         if requested is None:
             raise RedisError("ERR Protocol version is not an integer or out of range")
         if requested not in (2, 3):

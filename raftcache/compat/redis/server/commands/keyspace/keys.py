@@ -16,7 +16,6 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cache.result_views import KeyRead
-from raftcache.cache.types.integers import parse_integer
 from raftcache.compat.redis.commands.arguments import check_flush
 from raftcache.compat.redis.commands.keys import render_found_count, sum_replies
 from raftcache.compat.redis.commands.spec import (
@@ -41,6 +40,7 @@ from raftcache.compat.redis.server.replies import (
     integer,
 )
 from raftcache.compat.redis.server.session import Session
+from raftcache.native import core
 
 _command = partial(CommandSpec, "generic")
 
@@ -172,6 +172,6 @@ def _reject_frequency(resp3: bool, results: Sequence[Result]) -> bytes:
 
 def encoding_of(value: bytes) -> bytes:
     """Return the ``OBJECT ENCODING`` that Redis would use for a string."""
-    if parse_integer(value) is not None:
+    if core.parse_integer(value) is not None:
         return b"int"
     return b"embstr" if len(value) <= 44 else b"raw"
