@@ -6,6 +6,8 @@ from typing import Any, Final
 import structlog
 from msgspec.msgpack import encode
 
+from raftcache.cache.command_batch import total_value_bytes
+from raftcache.cache.ops import Result, Status
 from raftcache.compat.redis.commands.spec import MAX_ATOMIC_KEYS, PAIRS, TABLE, CommandSpec
 from raftcache.compat.redis.scripting import scripts
 from raftcache.compat.redis.server import permissions
@@ -26,7 +28,7 @@ from raftcache.compat.redis.server.commands.keyspace import keys, scan
 from raftcache.compat.redis.server.commands.keyspace.blocking import plan_standalone
 from raftcache.compat.redis.server.commands.transactions import across_groups, describe_size_limit
 from raftcache.compat.redis.server.parser import ARGUMENT_BYTES
-from raftcache.compat.redis.server.plans import CHUNK_KEYS, Plan, Steps
+from raftcache.compat.redis.server.plans import CHUNK_KEYS, OpsPlan, Plan, Steps
 from raftcache.compat.redis.server.replies import (
     INTERNAL_ERROR,
     OK,
@@ -35,6 +37,7 @@ from raftcache.compat.redis.server.replies import (
     ErrorReply,
     RedisError,
     TooManyClientsError,
+    checked,
     error,
 )
 from raftcache.compat.redis.server.session import QueuedCommand, Session
@@ -212,9 +215,8 @@ async def _check_in_chunks(session: Session, command: CommandSpec, args: list[by
         command.check(session, [*args[: 1 + command.keys_at[2]], *args[start : start + CHUNK_KEYS]])
         await session.next_tick()
     await session.restart_timeout()
-    if not command.writes and len(args) <= MAX_ATOMIC_OPERATIONS + 1:
-        return await transactions.run_long_read(session, command, args)
-    return await transactions.run_large_command(session, command, args)
+    run = transactions.run_large_command if command.writes else _run_in_chunks
+    return await run(session, command, args)
 
 
 def _check_login(
@@ -307,6 +309,25 @@ def _enqueue(session: Session, command: CommandSpec, args: list[bytes]) -> bytes
     session.queue.append(queued)
     session.queued_database = permissions.database_after(command, args, session.queued_database)
     return QUEUED
+
+
+async def _run_in_chunks(session: Session, command: CommandSpec, args: list[bytes]) -> bytes:
+    """Run a read such as ``MGET`` in chunks, not atomically. The first error is its reply."""
+    assert command.join is not None
+    name = args[0]
+    starts = range(1, len(args), CHUNK_KEYS)
+    replies: list[bytes] = []
+    size = 0
+    for start in starts:
+        ops_plan = command.plan(session, [name, *args[start : start + CHUNK_KEYS]])
+        assert isinstance(ops_plan, OpsPlan)
+        results = await session.submit(ops_plan.ops)
+        await session.reserve_reply(total_value_bytes(results))
+        replies.append(ops_plan.reply(results))
+        size += len(replies[-1])
+        if size > session.backend.limits.max_response_bytes + len(args) * 32:
+            checked(Result(Status.RESPONSE_TOO_LARGE))
+    return command.join(replies)
 
 
 def _unknown_command_error(args: list[bytes]) -> RedisError:

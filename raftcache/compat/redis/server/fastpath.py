@@ -67,7 +67,7 @@ class RedisFastPath(FastPath):
         "max_batch_bytes": "Limits.max_payload_bytes",
         "max_key_bytes": "Limits.max_payload_bytes",
         "max_memory_clients": "Limits.max_command_bytes",
-        "max_response_bytes": "_LargeTransaction.execute run_long_read Limits.max_payload_bytes",
+        "max_response_bytes": "_LargeTransaction.execute _run_in_chunks Limits.max_payload_bytes",
         "max_value_bytes": "Limits.max_payload_bytes",
         "sliced": "_LargeTransaction.execute",
         "_shared": "Backend.shared",

@@ -26,7 +26,7 @@ from raftcache.config.limits import MAX_ATOMIC_OPERATIONS, Limits
 from tests.support.cluster.stage import Stage
 from tests.support.resp.server import SMALL, Served
 from tests.support.resp.simulated_client import Client, front_end
-from tests.support.resp.wire import command, end_of_reply, strings
+from tests.support.resp.wire import command, strings
 
 MANY = 4 * CHUNK_KEYS + 10
 
@@ -213,40 +213,6 @@ def test_mget_and_del_accept_10000_keys(tag: str) -> None:
     client.pipeline(("MSET", keys[0], "a", keys[-1], "b"))
     values = b"*10000\r\n$1\r\na\r\n" + b"$-1\r\n" * 9998 + b"$1\r\nb\r\n"
     assert client.pipeline(("MGET", *keys), ("DEL", *keys)) == [values, b":2\r\n"]
-
-
-@pytest.mark.parametrize("tag", ["", "{t}"], ids=["all groups", "one group"])
-@pytest.mark.parametrize("size", [CHUNK_KEYS + 1, MAX_ATOMIC_OPERATIONS + 1])
-def test_long_read_sees_no_part_of_a_write(tag: str, size: int) -> None:
-    stage = Stage(durable=False)
-    reader, writer = Client(stage, "n1"), Client(stage, "n2")
-    keys = [f"{tag}{number}" for number in range(size)]
-    ends = keys[0], keys[-1]
-    for name in "MGET", "EXISTS":
-        reader.send(*[(name, *keys)] * 3)
-        replies = []
-        while len(replies) < 3:
-            writer.pipeline(("MSET", ends[0], "v", ends[1], "v"))
-            writer.pipeline(("DEL", *ends))
-            while end_of_reply(reader.unread) is not None:
-                replies += reader.replies(1)
-        counts = {int(x[1:]) if name == "EXISTS" else x.count(b"\nv\r") for x in replies}
-        assert counts <= {0, 2} and not any(x.startswith(b"-") for x in replies)
-
-
-@pytest.mark.parametrize("tag", ["", "{t}"], ids=["all groups", "one group"])
-@pytest.mark.parametrize("size", [MAX_ATOMIC_OPERATIONS, 2 * MAX_ATOMIC_OPERATIONS])
-def test_long_read_limits_only_the_values_that_it_returns(tag: str, size: int) -> None:
-    stage = Stage(durable=False, size=1)
-    client = Client(stage, "n1", front_end(stage, "n1", limits=Limits(max_response_bytes=2**20)))
-    keys = [f"{tag}{number}" for number in range(size)]
-    client.pipeline(("MSET", *(x for key in keys[1:300] for x in (key, "v" * 5000))))
-    client.pipeline(("HSET", keys[0], "f", "v"))
-    too_large, found, partial = client.pipeline(
-        ("MGET", *keys), ("EXISTS", *keys), ("MGET", *keys[:1] * size)
-    )
-    assert too_large.startswith(b"-ERR") and b"max_response_bytes" in too_large
-    assert (found, partial) == (b":300\r\n", b"*%d\r\n" % size + b"$-1\r\n" * size)
 
 
 def test_excess_arguments_are_discarded_on_arrival() -> None:

@@ -108,18 +108,17 @@ async def test_concurrent_large_writes_are_throttled_not_evicted(
     assert memory.evicted == 0
 
 
-@pytest.mark.parametrize(("count", "size"), [(1100, 2000), (1100, 5000), (5500, 1000)])
+@pytest.mark.parametrize("size", [2000, 5000])
 async def test_concurrent_long_mgets_wait_their_turn(
-    served: Served, memory: PeakMemory, count: int, size: int
+    served: Served, memory: PeakMemory, size: int
 ) -> None:
     backend = served.server.backend
-    limits = {"max_response_bytes": BUDGET // 2, "default_timeout": 60.0}
-    backend.limits = backend.limits.model_copy(update=limits)
+    backend.limits = backend.limits.model_copy(update={"max_response_bytes": BUDGET // 2})
     wires = [await served.connect() for _ in range(12)]
     value = b"x" * size
     await wires[0].call("SET", "{k}", value)
-    keys = ["{k}"] * count
-    expected = b"*%d\r\n" % count + b"$%d\r\n%b\r\n" % (size, value) * len(keys)
+    keys = ["{k}"] * 1100
+    expected = b"*1100\r\n" + b"$%d\r\n%b\r\n" % (size, value) * len(keys)
     assert len(wires) * len(expected) > 2 * BUDGET
     replies = await asyncio.gather(*[wire.call("MGET", *keys) for wire in wires])
     assert {reply[:99] for reply in replies if reply != expected} == set()

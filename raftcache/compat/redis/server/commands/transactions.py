@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from raftcache.cache.command_batch import total_value_bytes
 from raftcache.cache.engine.participant import all_keys
 from raftcache.cache.engine.registry import EVALUATED, keys_used
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE, reply_limit_for
@@ -384,20 +383,8 @@ def is_large(args: list[bytes]) -> bool:
     return len(args) > LARGE_ARGS or overhead + sum(map(len, args)) > LARGE_BYTES
 
 
-async def run_long_read(session: Session, command: CommandSpec, args: list[bytes]) -> bytes:
-    """Execute a read such as ``MGET`` without a log entry, and wait for memory for its reply."""
-    plan = command.plan(session, args)
-    assert isinstance(plan, OpsPlan)
-    if _spans_groups(session, plan):
-        results = await _read_across_groups(session, plan)
-    else:
-        results = await session.submit(plan.ops)
-    await session.reserve_reply(min(total_value_bytes(results), session.limits.max_response_bytes))
-    return plan.reply(results)
-
-
 async def run_large_command(session: Session, command: CommandSpec, args: list[bytes]) -> bytes:
-    """Execute a command or a script with very many arguments, as a transaction of its own."""
+    """Execute a write command or a script with very many arguments, as a transaction of its own."""
     # The parts of an ``MSET`` in different groups must fail together.
     transaction = _LargeTransaction(session, independent=command.keys_at != PAIRS)
     await transaction.add(command, args)
@@ -409,8 +396,6 @@ async def run_large_command(session: Session, command: CommandSpec, args: list[b
     result = await transaction.execute(())
     if result.status is not Status.OK:
         transaction.results = [failed_part(result)] * transaction.count
-    elif not command.writes:
-        await session.reserve_reply(total_value_bytes(transaction.results))
     return (await transaction.replies())[0]
 
 
@@ -803,16 +788,12 @@ def _reads(ops_plan: OpsPlan) -> list[Get]:
     return [op for op in ops_plan.ops if isinstance(op, Get)]
 
 
-async def _read_across_groups(session: Session, ops_plan: OpsPlan) -> Sequence[Result]:
-    (result,) = await session.submit_across_groups(Atomic(tuple(_reads(ops_plan))))
-    return split_result(result, len(ops_plan.ops))
-
-
 async def run_atomically(session: Session, ops_plan: OpsPlan) -> Plan:
     """Execute a command with keys in several groups as one transaction."""
     op = ops_plan.ops[0]
     if isinstance(op, Get):
-        return ops_plan.with_results(await _read_across_groups(session, ops_plan))
+        (result,) = await session.submit_across_groups(Atomic(tuple(_reads(ops_plan))))
+        return ops_plan.with_results(split_result(result, len(ops_plan.ops)))
     if isinstance(op, Atomic):
         return ops_plan.with_results(await session.submit_across_groups(op))
     assert isinstance(op, Simple)
