@@ -220,3 +220,11 @@ def test_key_of_two_templates_belongs_to_the_more_specific(order: int) -> None:
     assert (posts.key("ann"), count.key()) == ("ann:posts", "[u]:count")
     assert profile.key("ann:posts") is profile.key("count") is None
     assert profile.key("ann:other") == twin.key("ann:other") == "[u]:ann:other"
+
+
+def test_text_does_not_collide_with_a_number() -> None:
+    def function(url: str, n: int = 0) -> None: ...
+
+    page, part = (Client().cached(x)(function) for x in ("web:{url}", "web:{url}:{n}"))
+    assert page.key("https://a") == "web:https://a"
+    assert page.key(part.key("a", 2).removeprefix("web:")) is None

@@ -230,6 +230,12 @@ class _Field:
             return None
         return (text if text.startswith(_OPENERS) else f"<{text}>") + self.suffix
 
+    @property
+    def pattern(self) -> str:
+        """A glob that matches this field and its suffix. An ``int`` parameter may be None."""
+        is_number = self.kinds == [int] and not self._spec
+        return ("[-0-9N]*" if is_number else "*") + glob.escape(self.suffix)
+
     def _plain(self, value: Any) -> str | None:
         kind = type(value)
         if kind is int and self.declared is None and not self._spec:
@@ -333,7 +339,8 @@ class KeyFormat:
 
     @functools.cached_property
     def can_produce(self) -> Callable[[str], object]:
-        return re.compile(fnmatch.translate("*".join(map(glob.escape, self.literals)))).match
+        pattern = glob.escape(self.literals[0]) + "".join(x.pattern for x in self._fields)
+        return re.compile(fnmatch.translate(pattern)).match
 
     def has_field(self, field: str) -> bool:
         """Return whether a replacement field, such as ``user.id``, starts with a parameter."""
