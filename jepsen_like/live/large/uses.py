@@ -214,6 +214,12 @@ def _values(count: int, size: int) -> tuple[list[str], list[Command]]:
     return keys, [("SET", key, value) for key in keys]
 
 
+def _long_reads(_node: str) -> Use:
+    """Values this short are copied, not shared with the cache."""
+    keys, setup = _values(4000, 4000)
+    return Use([[("MGET", *keys)]] * 20, lambda values: values.count(None), 0, setup)
+
+
 def _raw(
     protocol: str, requests: list[bytes], setup: list[Command], start: bytes, min_bytes: int = 0
 ) -> Use:
@@ -274,6 +280,7 @@ USES: Final[dict[str, Callable[[str], Use]]] = {
     "hgetall": _hgetall,
     "multi-20mb": lambda node: _transaction(node, 10_000, 2000),
     "many": _many,
+    "mget": _long_reads,
     "keys": _keys,
     "lrange": _lrange,
     "drain": _drain,
