@@ -4,8 +4,9 @@ It covers partial requests, queued transactions, watched keys, in-flight request
 replies. Three kinds of memory have a ``MemoryQueue``, in which clients wait for it:
 
 - ``requests``: input, which waits in the client's socket. Writes are copied on their way. Large
-  ones reserve memory for that (see ``routing.large_writes``), and others count ``COPIES`` times.
-- ``responses``: HTTP bodies and long ``MGET`` replies, from before they are built until sent.
+  ones reserve memory for that (see ``routing.large_writes``). Other requests in flight count
+  ``COPIES`` times.
+- ``responses``: HTTP bodies and long Redis replies, from before they are built until sent.
 - ``output``: the copies in write buffers and in the kernel's send queues. A reply that waits for it
   still shares its values with the cache.
 
@@ -213,14 +214,6 @@ class ClientMemoryBudget:
             self.crowded = crowded
             for listener in self.on_crowded:
                 listener(crowded)
-
-    def has_space(self, client: ClientConnection, size: int) -> bool:
-        """Return whether ``client`` can use ``size`` more bytes without being disconnected."""
-        own_bytes = client.account.used_bytes + size
-        stalled_bytes = sum(each.account.used_bytes for each in self._stalled if each is not client)
-        if self._connection_bytes - stalled_bytes + size <= self._limit:
-            return True
-        return any(each.account.used_bytes > own_bytes for each in self._holders)
 
     def update_rank(self, client: ClientConnection) -> None:
         """Update the eviction order after the client's memory or user has changed."""
