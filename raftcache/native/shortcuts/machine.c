@@ -40,6 +40,19 @@ static inline Outcome apply_record(const ApplyContext *ctx, const CommandBatch *
     return apply_multi_key(ctx->table, batch, record, ctx);
 }
 
+/* Prefetch for each ``Set`` among the next records, up to ``stop``. */
+static void prefetch_writes(Table *table, const CommandBatch *batch, Py_ssize_t index, Py_ssize_t stop)
+{
+    Span keys[MAX_LOADED_ENTRIES];
+    size_t count = 0;
+    for (stop = Py_MIN(stop, index + MAX_LOADED_ENTRIES); index < stop; index++) {
+        const Record *record = &batch->records[index];
+        if (record->code == SET && record->bytes != 0)
+            keys[count++] = span_in(batch, record->key_offset, record->key_bytes);
+    }
+    sorted_prefetch(&table->sorted, keys, count);
+}
+
 PyObject *apply_commands(PyObject *module, PyObject *args)
 {
     PyObject *cache, *results, *locks;
@@ -62,6 +75,8 @@ PyObject *apply_commands(PyObject *module, PyObject *args)
         const Record *record = &batch->records[index];
         if (!can_apply(&ctx, batch, record, locks, max_work))
             break;
+        if (index % MAX_LOADED_ENTRIES == 0)
+            prefetch_writes(table, batch, index, stop);
         outcome = apply_record(&ctx, batch, record);
         if (outcome == OUTCOME_DONE && !fits_budget(table, table->used))
             outcome = done_or_error(evict(table, table->budget, EVICTIONS_PER_OPERATION, 0));

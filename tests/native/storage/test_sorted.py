@@ -11,8 +11,11 @@ from random import Random
 import pytest
 from msgspec import msgpack
 
+from raftcache.cache import Machine
+from raftcache.cache.command_batch import decode_entry
 from raftcache.cache.databases import PREFIXES
 from raftcache.cache.keyspace.table import Entry, Ghosts, Table, index_item, rows, rows_in
+from raftcache.cache.ops import Delete, LogCommand, Set, encode_command
 from raftcache.native import core
 from tests.support.native.memory import live_blocks
 from tests.support.native.table import DictTable
@@ -114,6 +117,21 @@ def test_full_pages_sort_by_deadline_and_key(prefix: bytes, deadline_step: int) 
         model.add(key, entry, False)
     assert_indexed(native)
     assert_same_expirations(native, model)
+
+
+@pytest.mark.usefixtures("small_pages")
+@pytest.mark.parametrize("ttls_ms", [(0,), (0, 500, 1000)])
+def test_prefetched_batch_equals_single_writes(ttls_ms: tuple[int, ...]) -> None:
+    rng = Random(1)
+    batched, single = Machine(), Machine()
+    for now_ms in range(100):
+        keys = [b"%d" % rng.randrange(3000) for _ in range(rng.randrange(60))]
+        ops = [Set(x, b"v", rng.choice(ttls_ms)) if rng.random() < 0.9 else Delete(x) for x in keys]
+        for machine, part in [(batched, ops), *((single, [op]) for op in ops)]:
+            payload = encode_command(LogCommand(now_ms, (), tuple(part)))
+            machine.apply_entry(decode_entry(payload, None), len(payload), None)
+    assert len(batched.cache) > 1000
+    assert [*rows(batched.cache.table)] == [*rows(single.cache.table)]
 
 
 @pytest.mark.parametrize("policy", ["lru", "s3fifo"])
