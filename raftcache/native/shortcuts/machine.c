@@ -40,17 +40,17 @@ static inline Outcome apply_record(const ApplyContext *ctx, const CommandBatch *
     return apply_multi_key(ctx->table, batch, record, ctx);
 }
 
-/* Prefetch for each ``Set`` among the next records, up to ``stop``. */
-static void prefetch_writes(Table *table, const CommandBatch *batch, Py_ssize_t index, Py_ssize_t stop)
+/* Prefetch for those of the next records, up to ``stop``, whose ``code`` is ``GET`` or ``SET``. */
+static void prefetch_keys(Table *table, const CommandBatch *batch, uint8_t code, Py_ssize_t index, Py_ssize_t stop)
 {
     Span keys[MAX_LOADED_ENTRIES];
     size_t count = 0;
     for (stop = Py_MIN(stop, index + MAX_LOADED_ENTRIES); index < stop; index++) {
         const Record *record = &batch->records[index];
-        if (record->code == SET && record->bytes != 0)
+        if (record->code == code && record->bytes != 0)
             keys[count++] = span_in(batch, record->key_offset, record->key_bytes);
     }
-    sorted_prefetch(&table->sorted, keys, count);
+    sorted_prefetch(&table->sorted, keys, count, code == SET);
 }
 
 PyObject *apply_commands(PyObject *module, PyObject *args)
@@ -76,7 +76,7 @@ PyObject *apply_commands(PyObject *module, PyObject *args)
         if (!can_apply(&ctx, batch, record, locks, max_work))
             break;
         if (index % MAX_LOADED_ENTRIES == 0)
-            prefetch_writes(table, batch, index, stop);
+            prefetch_keys(table, batch, SET, index, stop);
         outcome = apply_record(&ctx, batch, record);
         if (outcome == OUTCOME_DONE && !fits_budget(table, table->used))
             outcome = done_or_error(evict(table, table->budget, EVICTIONS_PER_OPERATION, 0));
@@ -175,6 +175,8 @@ PyObject *serve_reads(PyObject *module, PyObject *args)
         Span key = key_of_read(batch, record);
         if (!(ok = key.data != NULL))
             break;
+        if (index % MAX_LOADED_ENTRIES == 0)
+            prefetch_keys(table, batch, GET, index, batch->count);
         Entry *entry = find_entry(table, key);
         if (record->code == QUERY) {
             if ((entry != NULL && is_due(entry->deadline, now_ms)) || exceeds_copy_limit(results))
