@@ -9,6 +9,7 @@ import json
 import os
 import secrets
 import subprocess
+import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -86,8 +87,9 @@ _COREDNS = """
 class Kubernetes:
     """Handle to the cluster that runs in the namespaces of process ``pid``."""
 
-    def __init__(self, pid: int, environment: dict[str, str]) -> None:
+    def __init__(self, pid: int, environment: dict[str, str], volumes: str) -> None:
         self._pid = pid
+        self._volumes = volumes
         self._environment = environment
 
     def start(self, *command: str) -> subprocess.Popen[bytes]:
@@ -131,8 +133,7 @@ class Kubernetes:
         self.output("kubectl apply -f -", json.dumps(storage_class))
         for _ in range(count):
             name = f"volume-{secrets.token_hex(4)}"
-            path = f"/var/lib/{name}"
-            self.output(f"nsenter --target={self._pid} --mount mkdir {path}")
+            os.mkdir(path := f"{self._volumes}/{name}")
             node_selector = {"key": "kubernetes.io/os", "operator": "Exists"}
             spec = {
                 "storageClassName": "local",
@@ -214,9 +215,12 @@ def kubernetes(directory: Path) -> Iterator[Kubernetes]:
         "--mount-proc",
     ]
     command = [*isolation_prefix, "--kill-child", "sh", "-c", _START]
-    with subprocess.Popen(command, cwd=directory, env=environment) as init_process:
+    with (
+        tempfile.TemporaryDirectory(dir="/var/tmp") as volumes,  # a tmpfs would count as memory
+        subprocess.Popen(command, cwd=directory, env=environment) as init_process,
+    ):
         try:
-            running = Kubernetes(init_process.pid, environment)
+            running = Kubernetes(init_process.pid, environment, volumes)
             while not (directory / "started").exists():
                 assert init_process.poll() is None, (
                     f"Kubernetes failed to start; see the logs in {directory}"
