@@ -3,7 +3,9 @@
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
+
+import structlog
 
 REFUSED: Final = "clients-refused"
 DELAYED: Final = "clients-delayed"
@@ -11,6 +13,7 @@ _LASTING_S: Final = {REFUSED: 5.0, DELAYED: 10.0}
 """Time for which clients must have met a limit before that is a problem."""
 _MAX_GAP_S: Final = {REFUSED: 10.0, DELAYED: 1.0}
 """Time without such a client after which an episode ends. Delays are sampled twice as often."""
+_log: Final[Any] = structlog.get_logger("raftcache.server")
 
 
 @dataclass(slots=True)
@@ -30,6 +33,8 @@ class Overload:
 
     def record(self, code: str, limit: str) -> None:
         """Record that ``limit`` has refused a client, or is delaying one."""
+        if code == REFUSED and (code, limit) not in self._episodes:
+            _log.warning("clients refused", limit=limit)
         episode = self._episodes.setdefault((code, limit), _Episode(self._now, self._now))
         episode.latest_at = self._now
 

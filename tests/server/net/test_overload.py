@@ -6,6 +6,7 @@ import pytest
 
 from jepsen_like.simulation.cluster import HTTP_PORT, RESP_PORT
 from raftcache.server.net.overload import DELAYED, REFUSED, Overload
+from tests.support.logs import logs as logs
 from tests.support.server.connections import MEMCACHED_PORT, PLAIN
 from tests.support.server.node import ServedNode
 
@@ -79,3 +80,11 @@ def test_lasting_delays_name_their_limit():
         overload.record(DELAYED, "max_memory_clients")
     message = "delays clients: it has reached max_memory_clients"
     assert [*overload.problems()] == [(DELAYED, message)]
+
+
+def test_refusals_are_logged_once_per_episode(logs):
+    overload = Overload()
+    for seconds in 1, 1, 60, 1:
+        overload.record(REFUSED, "max_clients")
+        overload.advance(seconds)
+    assert logs == [{"event": "clients refused", "limit": "max_clients"}] * 2
