@@ -183,10 +183,13 @@ class ClientMemory:
         results = self._separate(batch, results, is_full=may_wait and self._available_bytes() <= 0)
         if _has_short_values(results):
             copies = []
-            size = results.size if batch.parts and self.has_unread_backlog() else 0
+            untracked_bytes = results.size
         else:
             copies = [*_copies(batch.ops, results, forwarded=bool(batch.sent_to))]
-            size = sum(map(len, copies))
+            untracked_bytes = min(results.size, MIN_COPY_BYTES * len(results))
+        size = sum(map(len, copies))
+        if batch.parts and self.has_unread_backlog():
+            size = max(size, untracked_bytes)
         if may_wait and self.postpone(batch, size, retry):
             return None
         self.track(copies)
