@@ -9,7 +9,7 @@ from jepsen_like.simulation.cluster import HTTP_PORT, RESP_PORT
 from raftcache.server.http.endpoint import ENDPOINTS
 from raftcache.server.net.connection import STALL_TIMEOUT_S
 from raftcache.server.net.limits import RESERVED_SLOTS, RESERVED_TICKS
-from raftcache.server.net.memory_budget import TICK_S
+from raftcache.server.net.memory_budget import STALL_TICKS, TICK_S
 from raftcache.server.net.output_buffer import ZERO_COPY_BYTES
 from tests.support.resp.wire import command
 from tests.support.server.node import (
@@ -276,7 +276,7 @@ def test_client_memory_budget_is_enforced_on_every_port(port: int, reads: bool) 
         hogs.append(server.connect(port))
         hogs[-1].reads = reads
         hogs[-1].send(UNFINISHED[port] if reads else PLAIN[port] * 9)
-    server.wait(1.2)
+    server.wait(STALL_TICKS * TICK_S + 0.2)
     info = server.connect(RESP_PORT, command("INFO", "memory")).data
     held = int(info.partition(b"mem_clients_normal:")[2].split()[0])
     limit = TIGHT["max_memory_clients"]
